@@ -22,15 +22,15 @@ const FILES: [&str; 15] = [
 ];
 
 /// Protocol between nodes.
-const PEERS: &str = "wk/peer/v1/peer.proto";
-const SAVED: &str = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]";
+const PEER_FILE: &str = "wk/peer/v1/peer.proto";
+const SERDE_ATTRIBUTES: &str = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]";
 
 fn main() -> Result<(), Box<dyn Error>> {
-    for file in FILES.into_iter().chain([PEERS]) {
+    for file in FILES.into_iter().chain([PEER_FILE]) {
         println!("cargo::rerun-if-changed={file}");
         assert!(Path::new(file).exists(), "{file} is missing");
     }
-    let files = protox::compile(FILES.into_iter().chain([PEERS]), ["."])?;
+    let files = protox::compile(FILES.into_iter().chain([PEER_FILE]), ["."])?;
     // Fields with payloads are `Bytes`, so that they are not copied between the socket and the parser.
     tonic_prost_build::configure()
         .bytes(".wk.link.v1")
@@ -55,10 +55,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         // TLS keys must not appear in logs.
         .skip_debug([".wk.gateway.v1.TlsKeys"])
         // The api stores the state of an import as JSON, and `wkctl import -o json` prints it.
-        .type_attribute(".wk.api.v1.ImportState", SAVED)
-        .type_attribute(".wk.api.v1.ImportRow", SAVED)
-        .type_attribute(".wk.api.v1.ImportLeft", SAVED)
-        .type_attribute(".wk.api.v1.ImportEnd", SAVED)
+        .type_attribute(".wk.api.v1.ImportState", SERDE_ATTRIBUTES)
+        .type_attribute(".wk.api.v1.ImportRow", SERDE_ATTRIBUTES)
+        .type_attribute(".wk.api.v1.ImportLeft", SERDE_ATTRIBUTES)
+        .type_attribute(".wk.api.v1.ImportEnd", SERDE_ATTRIBUTES)
         // JSON for `wkctl -o json` and for the event file. Codes and messages of refusals are skipped, because `wkctl` prints them
         // separately.
         .type_attribute(".wk.supervisor.v1", "#[derive(serde::Serialize)]")

@@ -4,7 +4,7 @@ use crate::cluster::v1::Code;
 
 impl Code {
     /// True when the same request, unchanged, may succeed later.
-    pub fn retryable(self) -> bool {
+    pub fn is_retryable(self) -> bool {
         matches!(
             self,
             Self::NotLeader

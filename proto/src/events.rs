@@ -7,14 +7,14 @@ use crate::cluster::v1::{
 };
 
 /// Key of the text that the message shows.
-pub const MAIN: &str = "main";
+pub const MAIN_KEY: &str = "main";
 /// Key of `stream.finish`.
-pub const FINISH: &str = "__finish__";
+pub const FINISH_KEY: &str = "__finish__";
 /// Prefix of the id of the event with which the node ends an idle stream.
-pub const TIMEOUT_EVENT: &str = "wk.timeout.";
+pub const TIMEOUT_EVENT_PREFIX: &str = "wk.timeout.";
 
 /// Channel id under which the list of open streams is stored.
-const OPEN_STREAMS: &str = "streams";
+const OPEN_STREAMS_ID: &str = "streams";
 
 /// Whether an event with this `visibility` is hidden from users.
 pub fn is_private(visibility: &str) -> bool {
@@ -22,15 +22,15 @@ pub fn is_private(visibility: &str) -> bool {
 }
 
 /// Key of the list of streams that may not have ended.
-pub fn open_streams() -> ListKey {
-    ListKey { list: List::OpenStreams.into(), channel: Some(ChannelRef { id: OPEN_STREAMS.to_owned(), r#type: 0 }) }
+pub fn open_streams_key() -> ListKey {
+    ListKey { list: List::OpenStreams.into(), channel: Some(ChannelRef { id: OPEN_STREAMS_ID.to_owned(), r#type: 0 }) }
 }
 
-/// Creates a command for [`open_streams`]. `change` is `Change::Add` or `Change::Remove`.
+/// Creates a command for [`open_streams_key`]. `change` is `Change::Add` or `Change::Remove`.
 pub fn change_open_streams(change: fn(ListChange) -> command::Change, client_msg_nos: Vec<String>) -> Command {
     Command {
-        routing_id: OPEN_STREAMS.to_owned(),
-        change: Some(change(ListChange { list: Some(open_streams()), members: client_msg_nos })),
+        routing_id: OPEN_STREAMS_ID.to_owned(),
+        change: Some(change(ListChange { list: Some(open_streams_key()), members: client_msg_nos })),
     }
 }
 
@@ -47,7 +47,7 @@ impl EventStatus {
     }
 
     /// Whether the status is final, so that later events do not change the event key.
-    pub fn is_over(self) -> bool {
+    pub fn is_terminal(self) -> bool {
         matches!(self, Self::Closed | Self::Error | Self::Cancelled)
     }
 }
@@ -60,16 +60,16 @@ impl EventKey {
 
     /// Whether the node has ended the key, because the backend sent nothing. The backend may still continue it.
     pub fn has_timed_out(&self) -> bool {
-        self.status().is_over() && self.event_id.starts_with(TIMEOUT_EVENT)
+        self.status().is_terminal() && self.event_id.starts_with(TIMEOUT_EVENT_PREFIX)
     }
 
     /// Whether the backend has ended the message with this key.
-    pub fn is_final(&self) -> bool {
+    pub fn is_ended_by_backend(&self) -> bool {
         self.ends_message() && !self.has_timed_out()
     }
 
     fn ends_message(&self) -> bool {
-        matches!(&*self.key, MAIN | FINISH) && self.status().is_over()
+        matches!(&*self.key, MAIN_KEY | FINISH_KEY) && self.status().is_terminal()
     }
 
     fn clear_value(&mut self) {
@@ -80,13 +80,13 @@ impl EventKey {
 impl EventsRequest {
     /// Removes the values from `events` that this request does not want, and subtracts the rest from its budget. After the first stream that does not
     /// fit, no stream gets values.
-    pub fn fit(&mut self, events: &mut Events) {
+    pub fn apply_limits(&mut self, events: &mut Events) {
         events.keys.iter_mut().filter(|key| self.public && key.is_private()).for_each(EventKey::clear_value);
-        events.omitted |= self.values_max.is_some_and(|left| events.value_bytes() > left);
+        events.omitted |= self.values_max.is_some_and(|budget| events.value_bytes() > budget);
         if events.omitted {
             events.keys.iter_mut().for_each(EventKey::clear_value);
         }
-        self.values_max = self.values_max.map(|left| if events.omitted { 0 } else { left - events.value_bytes() });
+        self.values_max = self.values_max.map(|budget| if events.omitted { 0 } else { budget - events.value_bytes() });
     }
 }
 
@@ -96,24 +96,24 @@ impl Events {
         self.keys.iter().map(|key| (key.text.len() + key.payload.len() + key.snapshot.len()) as u64).sum()
     }
 
-    /// Whether the message has ended: with its key [`MAIN`], or with `stream.finish`. Other keys, such as those of tool calls, may stay open for ever.
+    /// Whether the message has ended: with its key [`MAIN_KEY`], or with `stream.finish`. Other keys, such as those of tool calls, may stay open for ever.
     pub fn has_ended(&self) -> bool {
         self.keys.iter().any(EventKey::ends_message)
     }
 
     /// Whether the backend has ended the message, so that its text cannot grow any more.
-    pub fn is_final(&self) -> bool {
-        self.keys.iter().any(EventKey::is_final)
+    pub fn is_ended_by_backend(&self) -> bool {
+        self.keys.iter().any(EventKey::is_ended_by_backend)
     }
 
     /// Whether the message can be edited: it has ended, or none of its keys is open.
-    pub fn is_finished(&self) -> bool {
-        self.are_over() || self.has_ended()
+    pub fn is_editable(&self) -> bool {
+        self.all_keys_terminal() || self.has_ended()
     }
 
     /// Whether the stream has event keys, and all of them have a final status.
-    pub fn are_over(&self) -> bool {
-        !self.keys.is_empty() && self.keys.iter().all(|key| key.status().is_over())
+    pub fn all_keys_terminal(&self) -> bool {
+        !self.keys.is_empty() && self.keys.iter().all(|key| key.status().is_terminal())
     }
 }
 
@@ -124,7 +124,7 @@ impl StreamRow {
     }
 
     /// Creates the command that stores this row.
-    pub fn put(&self, client_msg_no: &str) -> Command {
+    pub fn put_command(&self, client_msg_no: &str) -> Command {
         let put = PutRow { key: Some(Self::key(client_msg_no)), value: self.encode_to_vec() };
         Command { routing_id: client_msg_no.to_owned(), change: Some(command::Change::Put(put)) }
     }

@@ -98,9 +98,9 @@ pub mod wkplugin {
     tonic::include_proto!("wkplugin");
 }
 
-mod bars;
 mod bindings;
 mod error;
 pub mod events;
+mod restrictions;
 
 pub use bindings::Binding;

@@ -6,20 +6,20 @@ use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use wk_config::{ConfigError, Env, Inputs, JsonError, Loaded, Problem, RuntimeError};
-use wk_tls::{Files, Notice};
+use wk_config::{ConfigError, Env, Inputs, JsonError, LoadedConfig, Problem, RuntimeError};
+use wk_tls::{CertFiles, CertProblem};
 use wk_types::{Daemon, Pool};
 
-use crate::control::roles::{Policy, Role};
-use crate::engine::cgroup::Choice;
+use crate::control::roles::{AccessPolicy, Role};
+use crate::engine::cgroup::CgroupMode;
 use crate::hash::fnv1a;
-use crate::limits::FIRST_START_TIMEOUT_MAX;
-use crate::programs::{Programs, own_path};
-use crate::spec::Spec;
+use crate::programs::{ProgramLocation, invoked_path};
+use crate::resource_limits::FIRST_START_TIMEOUT_MAX;
+use crate::spec::NodeSpec;
 
 /// Where the configuration comes from.
 #[derive(Debug, Clone, Default, clap::Args)]
-pub struct Source {
+pub struct ConfigSource {
     /// Configuration file
     #[arg(long = "config", value_name = "FILE")]
     pub file: Option<PathBuf>,
@@ -41,7 +41,7 @@ pub struct PublicAddr {
     pub daemon: Daemon,
     /// Name of the descriptor that is passed to the daemon.
     pub name: &'static str,
-    /// Label shown to people.
+    /// Label shown to users.
     pub label: &'static str,
     /// Key in the configuration.
     pub key: &'static str,
@@ -50,11 +50,11 @@ pub struct PublicAddr {
 
 impl PublicAddr {
     /// Labels of the listeners that need a certificate.
-    pub const SEALED: [&'static str; 4] = ["wss", "tls", "https", "clients-tls"];
+    pub const TLS_LABELS: [&'static str; 4] = ["wss", "tls", "https", "clients-tls"];
 
     /// Whether clients use TLS on this listener.
     pub fn has_tls(&self) -> bool {
-        Self::SEALED.contains(&self.label)
+        Self::TLS_LABELS.contains(&self.label)
     }
 }
 
@@ -67,28 +67,28 @@ pub struct Config {
     /// All keys as JSON for the daemons, secrets included.
     pub json: String,
     /// Keys whose new values only take effect at the next start of the supervisor.
-    pub waiting: Vec<String>,
-    /// Source of each key that was set ([`wk_config::Loaded::sources`]). Empty if the file was invalid and an older configuration is in use.
+    pub pending_keys: Vec<String>,
+    /// Source of each key that was set ([`wk_config::LoadedConfig::sources`]). Empty if the file was invalid and an older configuration is in use.
     pub sources: BTreeMap<String, String>,
-    /// Values of keys from sources of lower priority ([`wk_config::Loaded::overruled`]).
+    /// Values of keys from sources of lower priority ([`wk_config::LoadedConfig::overridden`]).
     pub overruled: BTreeMap<String, String>,
     /// First hexadecimal digits of the configuration's hash, shown in status.
     pub hash: String,
     /// Fingerprint of all keys that a daemon reads, for each daemon.
     pub fingerprints: BTreeMap<Daemon, u64>,
     /// One-byte hashes of the settings that must be equal on all nodes of a cluster ([`wk_config::Config::marks`]).
-    pub marks: Vec<u8>,
+    pub shared_settings_hash: Vec<u8>,
     pub data_dir: PathBuf,
     pub logs_dir: PathBuf,
     pub runtime_dir: PathBuf,
-    pub programs: Programs,
-    pub public: Vec<PublicAddr>,
+    pub programs: ProgramLocation,
+    pub public_addrs: Vec<PublicAddr>,
     /// Daemons with their requirements and deadlines.
-    pub spec: Spec,
+    pub spec: NodeSpec,
     /// Slots of each daemon.
     pub slots: BTreeMap<Daemon, u16>,
     /// Choice of control groups for the daemons.
-    pub cgroup: Choice,
+    pub cgroup: CgroupMode,
     /// Folder of the raft log. It is in the data folder, unless `storage.raftDir` is set.
     pub raft_dir: PathBuf,
     /// Folders that plugins and their host write.
@@ -98,15 +98,15 @@ pub struct Config {
     /// Environment given to the daemons.
     pub child_env: Vec<(String, String)>,
     /// If the file was refused and an older configuration is in use: the reason, and what to do.
-    pub refused: Option<String>,
+    pub refusal_reason: Option<String>,
     /// Warnings, to be shown once.
     pub warnings: Vec<String>,
     /// Invalid values in the file that the node ignores.
-    pub left_out: Vec<Problem>,
+    pub ignored_problems: Vec<Problem>,
     /// Actions that each user may do on the control socket.
-    pub roles: Policy,
+    pub roles: AccessPolicy,
     /// Sources of this configuration, for a reload.
-    pub source: Source,
+    pub source: ConfigSource,
     /// Environment at the time of loading.
     pub env: Env,
 }
@@ -122,7 +122,7 @@ pub enum LoadError {
     Runtime(#[from] RuntimeError),
     /// A group named by `supervisor.*Group` does not exist.
     #[error("{key} = {group:?}: there is no such group")]
-    Group {
+    UnknownGroup {
         /// Configuration key that names the group.
         key: &'static str,
         group: String,
@@ -131,24 +131,24 @@ pub enum LoadError {
     #[error(
         "supervisor.daemons.{daemon}.filesMax = {files} is above the hard limit of open files: raise that (LimitNOFILE= of the unit, ulimit -Hn) or lower the key"
     )]
-    Files {
+    OpenFilesLimit {
         daemon: Daemon,
         /// Configured number of open files.
         files: u64,
     },
     /// The file has no keys any more, as after a failed save. Using defaults for all keys would start a different node.
     #[error("{} has lost all of its keys, as after a save that failed: write them again", .0.display())]
-    Lost(PathBuf),
+    EmptyFile(PathBuf),
     /// The configuration that an earlier supervisor has left cannot be read.
     #[error("read the configuration that is in use")]
-    Held(#[from] JsonError),
+    SavedConfig(#[from] JsonError),
     /// The path of this program is unknown, so the binaries of the daemons cannot be found.
     #[error("find the folder of the binaries")]
     BinDir(#[source] std::io::Error),
 }
 
 /// Variables that every daemon inherits; all others are cleared.
-const INHERITED: [&str; 18] = [
+const INHERITED_ENV_VARS: [&str; 18] = [
     "PATH",
     "HOME",
     "LANG",
@@ -178,13 +178,19 @@ fn plugin_socket_dir(config: &wk_config::Config) -> Option<PathBuf> {
 
 impl Config {
     /// Reads file, environment and flags once.
-    pub fn load(source: &Source, env: &Env) -> Result<Self, LoadError> {
-        Self::of(source, env, rustix::process::geteuid().as_raw(), usable, &[])
+    pub fn load(source: &ConfigSource, env: &Env) -> Result<Self, LoadError> {
+        Self::load_as_user(source, env, rustix::process::geteuid().as_raw(), is_usable_base, &[])
     }
 
-    /// Reads the configuration as user `uid` would see it, and ignores the keys in `without`. `usable` returns whether that user can create
+    /// Reads the configuration as user `uid` would see it, and ignores the keys in `ignored_keys`. `is_usable` returns whether that user can create
     /// the runtime folder in a given parent folder.
-    pub fn of(source: &Source, env: &Env, uid: u32, usable: impl Fn(&Path) -> bool, without: &[String]) -> Result<Self, LoadError> {
+    pub fn load_as_user(
+        source: &ConfigSource,
+        env: &Env,
+        uid: u32,
+        is_usable: impl Fn(&Path) -> bool,
+        ignored_keys: &[String],
+    ) -> Result<Self, LoadError> {
         let mut flags = Vec::new();
         if let Some(data) = &source.data {
             flags.push(("rootDir", absolute(data), "--data"));
@@ -193,42 +199,48 @@ impl Config {
         if let Some(runtime) = &source.runtime {
             flags.push(("supervisor.runtimeDir", absolute(runtime), "--runtime"));
         }
-        let inputs = Inputs { file: None, env: env.clone(), flags: &flags, strict: source.strict, without };
-        Self::build(source, env, wk_config::load_file(source.file.as_deref(), false, &inputs)?, uid, usable)
+        let inputs = Inputs { file: None, env: env.clone(), flags: &flags, strict: source.strict, ignored_keys };
+        Self::build(source, env, wk_config::load_file(source.file.as_deref(), false, &inputs)?, uid, is_usable)
     }
 
-    fn build(source: &Source, env: &Env, loaded: Loaded, uid: u32, usable: impl Fn(&Path) -> bool) -> Result<Self, LoadError> {
-        let Loaded { config, warnings, sources, left_out, overruled } = loaded;
-        let runtime_dir = wk_config::runtime_dir(&config, env, uid, usable)?;
+    fn build(
+        source: &ConfigSource,
+        env: &Env,
+        loaded_config: LoadedConfig,
+        uid: u32,
+        is_usable: impl Fn(&Path) -> bool,
+    ) -> Result<Self, LoadError> {
+        let LoadedConfig { config, warnings, sources, ignored_values: left_out, overridden: overruled } = loaded_config;
+        let runtime_dir = wk_config::runtime_dir(&config, env, uid, is_usable)?;
         let programs = match env.get("WK_BIN_DIR") {
             // Resolve the path against the working folder of this process, because daemons run in another one.
-            Some(dir) => Programs::Folder(absolute(Path::new(dir)).into()),
-            None => Programs::Beside(own_path().map_err(LoadError::BinDir)?.into()),
+            Some(dir) => ProgramLocation::Folder(absolute(Path::new(dir)).into()),
+            None => ProgramLocation::SiblingOf(invoked_path().map_err(LoadError::BinDir)?.into()),
         };
         let json = config.to_json();
         Ok(Self {
             node_id: config.cluster.node_id,
             hash: short_hash(&json),
-            fingerprints: crate::reload::fingerprints(&json),
-            marks: config.marks(),
+            fingerprints: crate::config_diff::fingerprints(&json),
+            shared_settings_hash: config.fingerprints(),
             data_dir: config.data_path(),
             logs_dir: config.logs_path(),
             runtime_dir,
             programs,
-            public: public(&config),
+            public_addrs: public_addrs(&config),
             spec: spec(&config),
             slots: slots(&config),
-            cgroup: Choice::parse(&config.supervisor.cgroup),
+            cgroup: CgroupMode::parse(&config.supervisor.cgroup),
             raft_dir: config.raft_path(),
             plugin_dirs: vec![config.data_path().join("plugin-host"), config.plugins_path(), config.plugin_data_path()],
             plugin_socket_dir: plugin_socket_dir(&config),
-            child_env: env.iter().filter(|(k, _)| INHERITED.contains(k)).map(|(k, v)| (k.to_owned(), v.to_owned())).collect(),
+            child_env: env.iter().filter(|(k, _)| INHERITED_ENV_VARS.contains(k)).map(|(k, v)| (k.to_owned(), v.to_owned())).collect(),
             warnings,
-            left_out,
-            waiting: Vec::new(),
+            ignored_problems: left_out,
+            pending_keys: Vec::new(),
             sources,
             overruled,
-            refused: None,
+            refusal_reason: None,
             roles: roles(&config.supervisor, uid)?,
             source: source.clone(),
             env: env.clone(),
@@ -239,20 +251,20 @@ impl Config {
 
     /// Reads the configuration again, from the same sources. An invalid value in the file is an error here, because an operator who changes
     /// the file can correct it. Invalid environment variables are still ignored, because those of a running process cannot be corrected.
-    pub fn again(&self) -> Result<Self, LoadError> {
-        let mut new = Self::load(&self.source, &self.env)?.with_files()?.unless_lost(&self.settings)?;
-        if new.left_out.iter().any(|problem| !problem.place.starts_with("environment ")) {
-            return Err(ConfigError { problems: new.left_out }.into());
+    pub fn reload(&self) -> Result<Self, LoadError> {
+        let mut config = Self::load(&self.source, &self.env)?.check_files_limit()?.reject_if_emptied(&self.settings)?;
+        if config.ignored_problems.iter().any(|problem| !problem.source.starts_with("environment ")) {
+            return Err(ConfigError { problems: config.ignored_problems }.into());
         }
-        new.warnings.extend(new.certificate_notice());
-        Ok(new)
+        config.warnings.extend(config.certificate_notice());
+        Ok(config)
     }
 
-    /// Returns [`LoadError::Lost`] if the file has no keys left and the configuration differs from `before`.
-    pub fn unless_lost(self, before: &wk_config::Config) -> Result<Self, LoadError> {
-        let place = |place: &String| !place.starts_with("environment ") && !place.starts_with("flag ");
+    /// Returns [`LoadError::EmptyFile`] if the file has no keys left and the configuration differs from `previous`.
+    pub fn reject_if_emptied(self, previous: &wk_config::Config) -> Result<Self, LoadError> {
+        let is_from_file = |is_from_file: &String| !is_from_file.starts_with("environment ") && !is_from_file.starts_with("flag ");
         match &self.source.file {
-            Some(file) if !self.sources.values().any(place) && self.settings != *before => Err(LoadError::Lost(file.clone())),
+            Some(file) if !self.sources.values().any(is_from_file) && self.settings != *previous => Err(LoadError::EmptyFile(file.clone())),
             _ => Ok(self),
         }
     }
@@ -260,72 +272,81 @@ impl Config {
     /// Notice about the certificate that the daemons will read at a reload.
     fn certificate_notice(&self) -> Option<String> {
         let (certificate, key) = self.settings.tls_files();
-        self.public.iter().find(|addr| addr.has_tls())?;
-        let notice = Notice::of(&Files { certificate, key }, wk_rpc::clock::unix_s())?;
-        Some(format!("{}{notice}", if notice.serves { "" } else { "the certificate is refused, the one before is used on: " }))
+        self.public_addrs.iter().find(|addr| addr.has_tls())?;
+        let cert_problem = CertProblem::check_files(&CertFiles { certificate, key }, wk_rpc::clock::unix_s())?;
+        Some(format!(
+            "{}{cert_problem}",
+            if cert_problem.is_serving { "" } else { "the certificate is refused, the one before is used on: " }
+        ))
     }
 
     /// Checks that this process may give its daemons the configured number of open files.
-    pub fn with_files(self) -> Result<Self, LoadError> {
-        self.refused_files(may_open).map_or(Ok(()), Err).map(|()| self)
+    pub fn check_files_limit(self) -> Result<Self, LoadError> {
+        self.files_limit_error(can_open_files).map_or(Ok(()), Err).map(|()| self)
     }
 
     /// Error for the first daemon that is configured with more open files than allowed.
-    pub fn refused_files(&self, may: impl Fn(u64) -> bool) -> Option<LoadError> {
-        let mut wanted = self.spec.daemons.iter().filter_map(|(daemon, spec)| Some((*daemon, spec.policy.files_max?)));
-        wanted.find(|(_, files)| !may(*files)).map(|(daemon, files)| LoadError::Files { daemon, files })
+    pub fn files_limit_error(&self, is_allowed: impl Fn(u64) -> bool) -> Option<LoadError> {
+        let mut limits = self.spec.daemons.iter().filter_map(|(daemon, spec)| Some((*daemon, spec.policy.files_max?)));
+        limits.find(|(_, files)| !is_allowed(*files)).map(|(daemon, files)| LoadError::OpenFilesLimit { daemon, files })
     }
 
-    /// Keeps the old values of keys that only change at the next start of the supervisor. `own` has these values ([`crate::reload::own`]).
-    pub fn holding(self, own: &BTreeMap<String, String>) -> Result<Self, LoadError> {
-        let (json, waiting) = crate::reload::holding(&self.json, own);
-        if waiting.is_empty() {
+    /// Keeps the old values of keys that only change at the next start of the supervisor. `pinned` has these values ([`crate::config_diff::pinned_values`]).
+    pub fn with_pinned_keys(self, pinned: &BTreeMap<String, String>) -> Result<Self, LoadError> {
+        let (json, pending_keys) = crate::config_diff::apply_pinned(&self.json, pinned);
+        if pending_keys.is_empty() {
             return Ok(self);
         }
         let (config, uid) = (wk_config::Config::from_json(&json)?, rustix::process::geteuid().as_raw());
-        let loaded = Loaded { config, warnings: self.warnings, sources: self.sources, left_out: self.left_out, overruled: self.overruled };
-        Ok(Self { waiting, ..Self::build(&self.source, &self.env, loaded, uid, usable)? })
+        let loaded_config = LoadedConfig {
+            config,
+            warnings: self.warnings,
+            sources: self.sources,
+            ignored_values: self.ignored_problems,
+            overridden: self.overruled,
+        };
+        Ok(Self { pending_keys, ..Self::build(&self.source, &self.env, loaded_config, uid, is_usable_base)? })
     }
 
     /// Builds the configuration that was in use before the file was refused.
     ///
     /// # Errors
     /// `json` is not a configuration.
-    pub fn held(source: &Source, env: &Env, json: &str, refused: &LoadError) -> Result<Self, LoadError> {
+    pub fn from_saved(source: &ConfigSource, env: &Env, json: &str, error: &LoadError) -> Result<Self, LoadError> {
         let (config, uid) = (wk_config::Config::from_json(json)?, rustix::process::geteuid().as_raw());
-        let mut held = Self::build(source, env, Loaded { config, ..Loaded::default() }, uid, usable)?;
-        held.note_refusal(&crate::failure::chain(refused));
-        Ok(held)
+        let mut fallback = Self::build(source, env, LoadedConfig { config, ..LoadedConfig::default() }, uid, is_usable_base)?;
+        fallback.record_refusal(&crate::error_chain::format_chain(error));
+        Ok(fallback)
     }
 
     /// Records why the file was refused, for the status.
-    pub fn note_refusal(&mut self, why: &str) {
-        let why = why.split_whitespace().collect::<Vec<_>>().join(" ");
-        self.refused = Some(format!("{why}; the previous configuration stays in use; correct it, then `wkctl reload`"));
+    pub fn record_refusal(&mut self, reason: &str) {
+        let reason = reason.split_whitespace().collect::<Vec<_>>().join(" ");
+        self.refusal_reason = Some(format!("{reason}; the previous configuration stays in use; correct it, then `wkctl reload`"));
     }
 
     /// Path of a daemon's program.
-    pub fn exe(&self, daemon: Daemon) -> PathBuf {
+    pub fn program_path(&self, daemon: Daemon) -> PathBuf {
         self.spec.daemons.get(&daemon).map_or_else(PathBuf::new, |s| self.programs.path(s.binary))
     }
 
     /// File with the times of the last starts.
-    pub fn starts_path(&self) -> PathBuf {
+    pub fn start_history_path(&self) -> PathBuf {
         self.data_dir.join("supervisor").join("starts.json")
     }
 
     /// Paths of the health socket and the link socket of a generation.
-    pub fn sockets(&self, name: wk_types::InstanceName, generation: u64) -> (PathBuf, PathBuf) {
+    pub fn socket_paths(&self, name: wk_types::InstanceName, generation: u64) -> (PathBuf, PathBuf) {
         let file = format!("{name}.{generation}.sock");
         (self.runtime_dir.join("h").join(&file), self.runtime_dir.join("s").join(&file))
     }
 
     /// Path of the socket through which a generation receives another log file.
-    pub fn log_socket(&self, name: wk_types::InstanceName, generation: u64) -> PathBuf {
+    pub fn log_socket_path(&self, name: wk_types::InstanceName, generation: u64) -> PathBuf {
         self.runtime_dir.join("h").join(format!("{name}.{generation}.log"))
     }
 
-    pub fn own_log_path(&self) -> PathBuf {
+    pub fn supervisor_log_path(&self) -> PathBuf {
         self.logs_dir.join("supervisor.log")
     }
 
@@ -340,21 +361,21 @@ fn absolute(path: &Path) -> String {
 }
 
 /// Whether this process can write the base folder, or could create it. Creates nothing.
-fn usable(base: &Path) -> bool {
-    let there = base.ancestors().find(|p| p.exists()).unwrap_or(Path::new("/"));
+fn is_usable_base(base: &Path) -> bool {
+    let existing = base.ancestors().find(|p| p.exists()).unwrap_or(Path::new("/"));
     let is_trusted = wk_config::is_trusted_base(base, rustix::process::geteuid().as_raw());
-    is_trusted && there.is_dir() && rustix::fs::access(there, rustix::fs::Access::WRITE_OK | rustix::fs::Access::EXEC_OK).is_ok()
+    is_trusted && existing.is_dir() && rustix::fs::access(existing, rustix::fs::Access::WRITE_OK | rustix::fs::Access::EXEC_OK).is_ok()
 }
 
 /// Whether a child may have this many open files. Only the kernel knows which process may raise its hard limit, so this tries it and
 /// restores the old limit.
-pub fn may_open(files: u64) -> bool {
+pub fn can_open_files(files: u64) -> bool {
     let old = getrlimit(Resource::Nofile);
-    let raised = || setrlimit(Resource::Nofile, Rlimit { maximum: Some(files), ..old }).is_ok();
-    old.maximum.is_none_or(|most| files <= most) || (raised() && setrlimit(Resource::Nofile, old).is_ok())
+    let try_raise = || setrlimit(Resource::Nofile, Rlimit { maximum: Some(files), ..old }).is_ok();
+    old.maximum.is_none_or(|max| files <= max) || (try_raise() && setrlimit(Resource::Nofile, old).is_ok())
 }
 
-fn public(config: &wk_config::Config) -> Vec<PublicAddr> {
+fn public_addrs(config: &wk_config::Config) -> Vec<PublicAddr> {
     let mut list = vec![
         PublicAddr { daemon: Daemon::Gateway, name: "tcp", label: "tcp", key: "addr", addr: config.addr.0 },
         PublicAddr { daemon: Daemon::Gateway, name: "ws", label: "ws", key: "wsAddr", addr: config.ws_addr.0 },
@@ -378,33 +399,33 @@ fn public(config: &wk_config::Config) -> Vec<PublicAddr> {
     list
 }
 
-fn roles(config: &wk_config::Supervisor, uid: u32) -> Result<Policy, LoadError> {
+fn roles(config: &wk_config::Supervisor, uid: u32) -> Result<AccessPolicy, LoadError> {
     let keys = [
         (Role::Admin, "supervisor.adminGroup", &config.admin_group),
         (Role::Operator, "supervisor.operatorGroup", &config.operator_group),
         (Role::Viewer, "supervisor.viewerGroup", &config.viewer_group),
     ];
     // Skip groups without a name: a lookup loads the libraries of the machine's name service.
-    let named = keys.into_iter().filter(|(_, _, name)| !name.is_empty()).map(|(role, key, name)| {
+    let groups = keys.into_iter().filter(|(_, _, name)| !name.is_empty()).map(|(role, key, name)| {
         let group = nix::unistd::Group::from_name(name).ok().flatten();
-        group.map(|group| (role, group.gid.as_raw(), name.clone())).ok_or_else(|| LoadError::Group { key, group: name.clone() })
+        group.map(|group| (role, group.gid.as_raw(), name.clone())).ok_or_else(|| LoadError::UnknownGroup { key, group: name.clone() })
     });
-    Ok(Policy { uid, groups: named.collect::<Result<_, _>>()? })
+    Ok(AccessPolicy { uid, groups: groups.collect::<Result<_, _>>()? })
 }
 
-fn spec(config: &wk_config::Config) -> Spec {
-    let mut spec = Spec::standard(config.supervisor.start_timeout);
-    spec.parallel = NonZeroU16::new(config.supervisor.start_parallelism);
+fn spec(config: &wk_config::Config) -> NodeSpec {
+    let mut spec = NodeSpec::standard(config.supervisor.start_timeout);
+    spec.start_parallelism = NonZeroU16::new(config.supervisor.start_parallelism);
     if config.workers.one_process {
-        spec = spec.pools_together();
+        spec = spec.with_single_worker_process();
     }
     spec.stop_timeout = config.supervisor.stop_timeout;
     for (daemon, spec) in &mut spec.daemons {
-        let policy = config.supervisor.daemons.of(*daemon);
+        let policy = config.supervisor.daemons.policy(*daemon);
         spec.start_timeout = policy.start_timeout.unwrap_or(spec.start_timeout);
         spec.term_deadline = policy.stop_timeout.unwrap_or(spec.term_deadline);
         spec.start_timeout_max = policy.start_timeout_max.unwrap_or(spec.start_timeout_max);
-        spec.hard_stop = policy.hard_stop_timeout.or(spec.hard_stop);
+        spec.hard_stop_timeout = policy.hard_stop_timeout.or(spec.hard_stop_timeout);
         spec.policy = policy.clone();
     }
     if let Some(cluster) = spec.daemons.get_mut(&Daemon::Cluster).filter(|_| wk_ctl::awaits_first_start(&config.data_path())) {
@@ -436,23 +457,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_daemon_has_its_own_numbers() {
+    fn backoff_and_liveness_are_per_daemon() {
         let text = "supervisor: {daemons: {api: {backoff: {base: 1s, factor: 3, cap: 2s, jitter: 0, resetAfter: 5s}, \
                     liveness: {period: 4s, timeout: 1s, failures: 7}}}}";
         let loaded = wk_config::load(&Inputs { file: Some(("w.yaml", text)), ..Inputs::default() }).unwrap();
-        let (spec, s) = (spec(&loaded.config), std::time::Duration::from_secs);
+        let (spec, secs) = (spec(&loaded.config), std::time::Duration::from_secs);
         let api = spec.policy(Daemon::Api);
-        assert_eq!((api.backoff.cap, api.liveness.failures), (Exact(s(2)), Exact(7)));
+        assert_eq!((api.backoff.cap, api.liveness.failures), (Exact(secs(2)), Exact(7)));
         assert_eq!(spec.policy(Daemon::Gateway), wk_config::DaemonPolicy::default());
     }
 
     #[test]
-    fn the_first_start_after_a_restore_may_take_long() {
+    fn first_start_after_restore_gets_long_timeout() {
         let dir = tempfile::tempdir().unwrap();
         let text = format!("dataDir: {}", dir.path().display());
         let loaded = wk_config::load(&Inputs { file: Some(("w.yaml", &text)), ..Inputs::default() }).unwrap();
         let max = || spec(&loaded.config).daemons[&Daemon::Cluster].start_timeout_max;
-        assert_eq!(max(), crate::limits::START_TIMEOUT_MAX);
+        assert_eq!(max(), crate::resource_limits::START_TIMEOUT_MAX);
         std::fs::create_dir(dir.path().join("cluster")).unwrap();
         std::fs::write(dir.path().join("cluster/restored"), "{}").unwrap();
         assert_eq!(max(), FIRST_START_TIMEOUT_MAX);

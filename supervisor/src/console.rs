@@ -8,7 +8,7 @@ use wk_node::password::PasswordFile;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::InstanceName;
 
-use crate::outlet::Outlet;
+use crate::output_queue::OutputQueue;
 use wk_ctl::paint::Paint;
 use wk_ctl::report;
 
@@ -19,60 +19,67 @@ const LINES_MAX: usize = 1_024;
 #[derive(Debug)]
 pub struct Console {
     paint: Paint,
-    terminal: bool,
-    out: Outlet<String>,
-    left_out: u64,
+    is_terminal: bool,
+    out: OutputQueue<String>,
+    dropped_lines: u64,
     waiter: Option<File>,
     /// Thread that creates the operator's first password.
-    password: Option<JoinHandle<io::Result<Option<String>>>>,
+    password_thread: Option<JoinHandle<io::Result<Option<String>>>>,
 }
 
 impl Console {
     /// `waiter` gets a copy of the lines, then `exit <code>`. It is closed when the first start is over.
     pub fn new(no_color: bool, waiter: Option<File>) -> Self {
-        let terminal = io::stdout().is_terminal();
+        let is_terminal = io::stdout().is_terminal();
         if let Some(Err(err)) = waiter.as_ref().map(|w| rustix::io::ioctl_fionbio(w, true)) {
             tracing::debug!(%err, "a caller that does not read can block the supervisor");
         }
-        Self { paint: Paint { on: terminal && !no_color }, terminal, out: lines_to(io::stdout()), left_out: 0, waiter, password: None }
+        Self {
+            paint: Paint { enabled: is_terminal && !no_color },
+            is_terminal,
+            out: line_writer(io::stdout()),
+            dropped_lines: 0,
+            waiter,
+            password_thread: None,
+        }
     }
 
     /// Creates the operator's first password, if there is none, in parallel with the start of the node. It is shown once, with the
     /// addresses.
-    pub fn make_password(&mut self, file: PasswordFile) {
-        let made = thread::Builder::new().name("password".into()).spawn(move || file.first());
-        self.password = made.inspect_err(|err| tracing::warn!(%err, "no thread for the first password")).ok();
+    pub fn generate_password(&mut self, file: PasswordFile) {
+        let thread = thread::Builder::new().name("password".into()).spawn(move || file.create_initial());
+        self.password_thread = thread.inspect_err(|err| tracing::warn!(%err, "no thread for the first password")).ok();
     }
 
     fn show_password(&mut self) {
-        match self.password.take().map(JoinHandle::join) {
+        match self.password_thread.take().map(JoinHandle::join) {
             Some(Ok(Ok(Some(password)))) => {
-                let password = self.paint.strong(&password);
-                self.line(&format!(
+                let password = self.paint.bold(&password);
+                self.print_line(&format!(
                     "\nsign in to the manager as admin with {password} (shown once; `wkctl manager password` makes another)"
                 ));
             }
-            Some(Ok(Err(err))) => self.line(&format!("warning: no first password for the manager: {err}")),
+            Some(Ok(Err(err))) => self.print_line(&format!("warning: no first password for the manager: {err}")),
             _ => {}
         }
     }
 
     pub fn is_terminal(&self) -> bool {
-        self.terminal
+        self.is_terminal
     }
 
     /// Whether standard output is a terminal that is still connected.
-    pub fn has_terminal(&self) -> bool {
+    pub fn is_terminal_connected(&self) -> bool {
         rustix::termios::tcgetattr(io::stdout()).is_ok()
     }
 
     /// Prints one line or paragraph.
-    pub fn line(&mut self, text: &str) {
-        if self.left_out > 0 && self.out.say(format!("{} lines are missing here: nobody read this output", self.left_out)) {
-            self.left_out = 0;
+    pub fn print_line(&mut self, text: &str) {
+        if self.dropped_lines > 0 && self.out.push(format!("{} lines are missing here: nobody read this output", self.dropped_lines)) {
+            self.dropped_lines = 0;
         }
-        self.left_out += u64::from(!self.out.say(text.to_owned()));
-        self.to_waiter(text);
+        self.dropped_lines += u64::from(!self.out.push(text.to_owned()));
+        self.write_to_waiter(text);
     }
 
     /// Waits a moment until all lines are written. Needed before an exec, which ends the writing thread.
@@ -81,55 +88,55 @@ impl Console {
     }
 
     /// Writes only to the waiting caller. Text that does not fit into a full pipe is left out.
-    pub fn to_waiter(&mut self, text: &str) {
+    pub fn write_to_waiter(&mut self, text: &str) {
         if let Some(waiter) = &mut self.waiter {
             writeln!(waiter, "{text}").unwrap_or_default();
         }
     }
 
     /// Prints the first lines.
-    pub fn banner(&mut self, node_id: u16, pid: u32, data: &str) {
-        let name = self.paint.strong("WuKongIM");
-        self.line(&format!("{name} {} · node {node_id} · supervisor {pid} · data {data}", env!("CARGO_PKG_VERSION")));
+    pub fn print_banner(&mut self, node_id: u16, pid: u32, data: &str) {
+        let name = self.paint.bold("WuKongIM");
+        self.print_line(&format!("{name} {} · node {node_id} · supervisor {pid} · data {data}", env!("CARGO_PKG_VERSION")));
     }
 
     /// Prints a message about one instance.
-    pub fn instance(&mut self, name: InstanceName, bad: bool, text: &str) {
-        let mark = match (bad, text.starts_with("ready")) {
-            (true, _) => self.paint.bad("✗"),
-            (false, true) => self.paint.good("●"),
+    pub fn print_instance(&mut self, name: InstanceName, is_failure: bool, text: &str) {
+        let symbol = match (is_failure, text.starts_with("ready")) {
+            (true, _) => self.paint.error("✗"),
+            (false, true) => self.paint.success("●"),
             (false, false) => self.paint.warn("○"),
         };
-        self.line(&format!("{mark} {name} {text}"));
+        self.print_line(&format!("{symbol} {name} {text}"));
     }
 
     /// Prints the end of an operation.
-    pub fn end(&mut self, end: &pb::OpEnd, addresses: &[String]) {
-        let text = report::end_text(end);
+    pub fn print_op_end(&mut self, end: &pb::OpEnd, addresses: &[String]) {
+        let text = report::op_end_details(end);
         if !text.is_empty() {
-            self.line(&format!("\n{text}\n"));
+            self.print_line(&format!("\n{text}\n"));
         }
         if end.code == 0 {
-            let message = self.paint.good(&end.message);
-            self.line(&message);
+            let message = self.paint.success(&end.message);
+            self.print_line(&message);
             if end.message == "ready" {
                 for address in addresses {
-                    self.line(&format!("  {address}"));
+                    self.print_line(&format!("  {address}"));
                 }
                 self.show_password();
             }
         } else {
-            self.failed(&end.message);
+            self.print_error(&end.message);
         }
     }
 
-    pub fn failed(&mut self, message: &str) {
-        let text = self.paint.bad(message);
-        self.line(&text);
+    pub fn print_error(&mut self, message: &str) {
+        let text = self.paint.error(message);
+        self.print_line(&text);
     }
 
     /// Tells the waiting caller that the first start is over.
-    pub fn detached(&mut self, code: u8) {
+    pub fn release_waiter(&mut self, code: u8) {
         if let Some(mut waiter) = self.waiter.take() {
             writeln!(waiter, "exit {code}").unwrap_or_default();
         }
@@ -137,8 +144,8 @@ impl Console {
 }
 
 /// Writes lines to `out`. If the reader is gone, lines are discarded, and the node goes on.
-fn lines_to(mut out: impl Write + Send + 'static) -> Outlet<String> {
-    Outlet::new("console", LINES_MAX, move |text| writeln!(out, "{text}").and_then(|()| out.flush()).unwrap_or_default())
+fn line_writer(mut out: impl Write + Send + 'static) -> OutputQueue<String> {
+    OutputQueue::new("console", LINES_MAX, move |text| writeln!(out, "{text}").and_then(|()| out.flush()).unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -148,32 +155,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reader_that_does_not_read_holds_up_nobody() {
+    fn stalled_reader_does_not_block_console() {
         let (mut reader, out) = io::pipe().unwrap();
-        let mut console =
-            Console { paint: Paint::default(), terminal: false, out: lines_to(out), left_out: 0, waiter: None, password: None };
+        let mut console = Console {
+            paint: Paint::default(),
+            is_terminal: false,
+            out: line_writer(out),
+            dropped_lines: 0,
+            waiter: None,
+            password_thread: None,
+        };
         let text = "x".repeat(1_000);
         let mut lines = 0;
         // A pipe holds 64 of these lines, and the queue holds about a thousand. Nobody reads them, so both are soon full.
-        while lines < 2_000 || console.left_out == 0 {
-            console.line(&text);
+        while lines < 2_000 || console.dropped_lines == 0 {
+            console.print_line(&text);
             lines += 1;
         }
-        let left_out = console.left_out;
-        let missing = |line: &str| line.strip_suffix(" lines are missing here: nobody read this output")?.parse::<u64>().ok();
-        let read = std::thread::spawn(move || {
-            let mut all = String::new();
-            reader.read_to_string(&mut all).unwrap();
-            all
+        let dropped_lines = console.dropped_lines;
+        let parse_dropped = |line: &str| line.strip_suffix(" lines are missing here: nobody read this output")?.parse::<u64>().ok();
+        let reader_thread = std::thread::spawn(move || {
+            let mut output = String::new();
+            reader.read_to_string(&mut output).unwrap();
+            output
         });
         console.flush();
-        console.line("last");
+        console.print_line("last");
         drop(console);
-        let all = read.join().unwrap();
-        let tail: Vec<&str> = all.lines().rev().take(2).collect();
-        assert_eq!((tail[0], missing(tail[1])), ("last", Some(left_out)));
+        let output = reader_thread.join().unwrap();
+        let tail: Vec<&str> = output.lines().rev().take(2).collect();
+        assert_eq!((tail[0], parse_dropped(tail[1])), ("last", Some(dropped_lines)));
         // The pipe may have taken some lines after the queue was full. Then there is more than one gap.
-        let shown = u64::try_from(all.lines().filter(|l| **l == text).count()).unwrap();
-        assert_eq!(shown + all.lines().filter_map(missing).sum::<u64>(), lines);
+        let shown = u64::try_from(output.lines().filter(|l| **l == text).count()).unwrap();
+        assert_eq!(shown + output.lines().filter_map(parse_dropped).sum::<u64>(), lines);
     }
 }

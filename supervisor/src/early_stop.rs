@@ -21,11 +21,11 @@ static ARMED: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::
 /// # Errors
 /// The handlers cannot be installed.
 pub fn arm(env: &Env) -> io::Result<()> {
-    if std::process::id() != 1 || env.get(reexec::VARIABLE).is_some() {
+    if std::process::id() != 1 || env.get(reexec::HANDOVER_FD_VAR).is_some() {
         return Ok(());
     }
     for signal in SIGNALS {
-        signal_hook::flag::register_conditional_shutdown(signal as i32, Exit::Done.code().into(), Arc::clone(&ARMED))?;
+        signal_hook::flag::register_conditional_shutdown(signal as i32, Exit::Success.code().into(), Arc::clone(&ARMED))?;
     }
     // The entrypoint of the container has blocked the signals, and one may be pending.
     Ok(SIGNALS.into_iter().collect::<SigSet>().thread_unblock()?)

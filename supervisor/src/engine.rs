@@ -1,37 +1,37 @@
-//! The engine passes facts to the [`Table`], which makes all decisions, and carries out the actions that it returns. The engine owns every
+//! The engine passes process events to the [`Table`], which makes all decisions, and carries out the actions that it returns. The engine owns every
 //! child process and runs on the main thread.
 
-mod act;
+mod actions;
+mod adoption;
 pub(crate) mod blocking;
-pub(crate) mod calls;
 pub mod cgroup;
 mod children;
 mod command;
-mod end;
-mod escalate;
-mod first;
-mod generation;
-mod inherit;
-#[cfg(test)]
-mod late;
-mod leaving;
+pub mod control_sockets;
+mod crash_loop;
+pub(crate) mod daemon_calls;
+mod first_start;
+pub(crate) mod health;
 pub mod listeners;
+#[cfg(test)]
+mod liveness_tests;
 mod operation_log;
-pub mod own_sockets;
 mod ports;
 pub(crate) mod proc;
 pub mod process;
+mod process_exit;
 mod publish;
-pub(crate) mod ready;
+mod reexec;
 mod reload;
-mod replace;
 pub(crate) mod sandbox;
+mod shutdown;
 mod signal;
 mod snapshot;
-mod spare;
+mod spare_fds;
 pub mod spawn;
+mod start_process;
 mod state_files;
-pub(crate) mod stranded;
+pub(crate) mod store_links;
 pub(crate) mod sys;
 mod tasks;
 
@@ -47,58 +47,58 @@ use wk_proto::node::v1 as node;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::{Exit, InstanceName};
 
-pub use command::{Mark, Why};
+pub use command::{Explanation, InstanceCommand};
 pub use snapshot::Snapshot;
 
 use crate::config::Config;
 use crate::console::Console;
 use crate::engine::cgroup::Cgroups;
-use crate::limits::FACTS_MAX;
 use crate::metrics::Counters;
-use crate::observe::starts::Starts;
-use crate::runtime::Runtime;
-use crate::systemd::notify::{Notifier, Passed};
+use crate::node_dirs::NodeDirs;
+use crate::observe::start_history::StartHistory;
+use crate::resource_limits::ENGINE_MESSAGES_MAX;
+use crate::systemd::notify::{Notifier, PassedFds};
 use crate::table::backoff::Time;
-use crate::table::{Fact, Refusal, Report, State, Table};
-use crate::takeover::predecessor::{Predecessor, Remains};
-use crate::takeover::reexec::Sockets;
+use crate::table::{InFlightCounts, ProcessEvent, ProcessTable, Refusal, State};
+use crate::takeover::predecessor::{InheritedState, InitialState};
+use crate::takeover::reexec::ReexecContext;
 use children::Children;
-use first::FirstStart;
-use leaving::Leaving;
+use first_start::FirstStart;
 use operation_log::OperationLog;
 use ports::Ports;
-use publish::Published;
-use replace::Exchange;
-use spare::SpareFds;
+use publish::PublishedState;
+use reexec::ReexecState;
+use shutdown::Shutdown;
+use spare_fds::SpareFds;
 use state_files::StateFiles;
 use tasks::Tasks;
 
 /// Update period of status texts that contain a time, while an operation or a change of state is in progress.
-const REFRESH: Duration = Duration::from_secs(1);
+const STATUS_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Sends facts about one process (generation) of a daemon to the engine.
+/// Sends events about one process (generation) of a daemon to the engine.
 #[derive(Debug, Clone)]
-pub(crate) struct FactSender {
+pub(crate) struct ProcessEventSender {
     tx: mpsc::Sender<Msg>,
     name: InstanceName,
     generation: u64,
 }
 
-impl FactSender {
-    pub(crate) async fn send(&self, fact: Fact) {
-        // An error means that the engine has ended, and then facts no longer matter.
-        self.tx.send(Msg::Fact(self.name, self.generation, fact)).await.unwrap_or_default();
+impl ProcessEventSender {
+    pub(crate) async fn send(&self, event: ProcessEvent) {
+        // An error means that the engine has ended, and then events no longer matter.
+        self.tx.send(Msg::ProcessEvent(self.name, self.generation, event)).await.unwrap_or_default();
     }
 }
 
 #[derive(Debug)]
 enum Msg {
-    Fact(InstanceName, u64, Fact),
-    Ended(InstanceName, u64),
-    Quiesced(u64, Report, bool),
-    Tried(Result<(), Refusal>),
-    CallerLeft(u64),
-    Loaded(Result<Box<Config>, String>),
+    ProcessEvent(InstanceName, u64, ProcessEvent),
+    ProcessExited(InstanceName, u64),
+    QuiesceReport(u64, InFlightCounts, bool),
+    TrialFinished(Result<(), Refusal>),
+    CallerDisconnected(u64),
+    ConfigLoaded(Result<Box<Config>, String>),
 }
 
 /// Work that the control thread sends to the engine.
@@ -109,9 +109,9 @@ pub type Command = Box<dyn FnOnce(&mut Engine) + Send>;
 pub struct EngineParts {
     pub config: Arc<Config>,
     /// Folders and locks of the node.
-    pub runtime: Runtime,
+    pub node_dirs: NodeDirs,
     /// State left by an earlier supervisor. Its epoch is already on disk.
-    pub predecessor: Predecessor,
+    pub predecessor: InitialState,
     /// Commands of clients.
     pub commands: mpsc::Receiver<Command>,
     /// Events for the control thread.
@@ -121,9 +121,9 @@ pub struct EngineParts {
     /// Connection to systemd.
     pub notifier: Notifier,
     /// Descriptors passed by systemd.
-    pub passed: Passed,
-    /// Sockets that are handed over when the supervisor's binary is exchanged.
-    pub sockets: Sockets,
+    pub passed_fds: PassedFds,
+    /// Sockets that are handed over at a reexec of the supervisor.
+    pub reexec_context: ReexecContext,
     /// Control groups of the instances, if they can be used.
     pub cgroups: Option<Cgroups>,
 }
@@ -132,9 +132,9 @@ pub struct EngineParts {
 #[derive(Debug)]
 pub struct Engine {
     config: Arc<Config>,
-    table: Table,
+    table: ProcessTable,
     /// Zero point of the table's clock.
-    zero: Instant,
+    clock_origin: Instant,
     children: Children,
     ports: Ports,
     messages: mpsc::Receiver<Msg>,
@@ -142,52 +142,64 @@ pub struct Engine {
     tasks: Tasks,
     operations: OperationLog,
     /// Times of the last full starts.
-    starts: Starts,
-    published: Published,
-    files: StateFiles,
+    start_history: StartHistory,
+    published: PublishedState,
+    state_files: StateFiles,
     events: mpsc::Sender<pb::Event>,
-    remains: Remains,
-    exchange: Exchange,
-    spare: SpareFds,
+    inherited: InheritedState,
+    pending_reexec: ReexecState,
+    spare_fds: SpareFds,
     counters: Arc<Counters>,
     console: Console,
     notifier: Notifier,
     /// First start of the node. `None`: it is over.
-    first: Option<FirstStart>,
-    leaving: Leaving,
+    first_start: Option<FirstStart>,
+    shutdown: Shutdown,
 }
 
 impl Engine {
     /// Builds an engine for a node that is down, or for the processes that an earlier supervisor left.
     #[must_use]
     pub fn new(parts: EngineParts) -> Self {
-        let EngineParts { config, runtime, predecessor, commands, events, counters, console, notifier, passed, sockets, cgroups } = parts;
-        let Predecessor { table, zero, epoch, listeners, said, remains, .. } = predecessor;
-        let (messages_in, messages) = mpsc::channel(FACTS_MAX);
+        let EngineParts {
+            config,
+            node_dirs,
+            predecessor,
+            commands,
+            events,
+            counters,
+            console,
+            notifier,
+            passed_fds,
+            reexec_context,
+            cgroups,
+        } = parts;
+        let InitialState { table, clock_origin, epoch, listeners, saved, inherited, .. } = predecessor;
+        let (messages_tx, messages) = mpsc::channel(ENGINE_MESSAGES_MAX);
         let engine = Self {
-            children: Children::new(&config, messages_in.clone(), zero, cgroups, counters.clone()),
-            tasks: Tasks::new(messages_in),
-            ports: Ports::new(listeners, passed),
-            starts: Starts::open(config.starts_path()),
-            files: StateFiles::new(&config, runtime, said, epoch, zero),
+            children: Children::new(&config, messages_tx.clone(), clock_origin, cgroups, counters.clone()),
+            tasks: Tasks::new(messages_tx),
+            ports: Ports::new(listeners, passed_fds),
+            start_history: StartHistory::open(config.start_history_path()),
+            state_files: StateFiles::new(&config, node_dirs, saved, epoch, clock_origin),
             operations: OperationLog::default(),
-            published: Published::new(),
-            exchange: Exchange::new(sockets),
-            spare: SpareFds::new(),
-            first: None,
-            leaving: Leaving::default(),
+            published: PublishedState::new(),
+            pending_reexec: ReexecState::new(reexec_context),
+            spare_fds: SpareFds::new(),
+            first_start: None,
+            shutdown: Shutdown::default(),
             config,
             table,
-            zero,
+            clock_origin,
             messages,
             commands,
             events,
-            remains,
+            inherited,
             counters,
             console,
             notifier,
         };
-        engine.published.set_snapshot(engine.picture(engine.now()));
+        engine.published.set_snapshot(engine.build_snapshot(engine.now()));
         engine
     }
 
@@ -202,94 +214,96 @@ impl Engine {
     ///
     /// # Errors
     /// The signal handlers cannot be installed.
-    pub async fn run(mut self) -> std::io::Result<(Exit, Runtime)> {
+    pub async fn run(mut self) -> std::io::Result<(Exit, NodeDirs)> {
         let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGCHLD])?;
         crate::early_stop::disarm();
         crate::takeover::reexec::unblock_signals()?;
-        self.first = Some(FirstStart::new(self.config.settings.supervisor.start_retries));
-        self.inherit();
+        self.first_start = Some(FirstStart::new(self.config.settings.supervisor.start_retries));
+        self.resume_or_start();
         loop {
-            self.turn();
-            if let Some(code) = self.leaving.code() {
-                if code == Exit::Done || self.leaving.is_escalated() {
-                    self.files.remove_record();
+            self.tick();
+            if let Some(code) = self.shutdown.exit_code() {
+                if code == Exit::Success || self.shutdown.is_escalated() {
+                    self.state_files.remove_registry();
                 }
-                self.end_orphans();
-                self.console.detached(code.code());
-                return Ok((code, self.files.into_runtime()));
+                self.terminate_orphans();
+                self.console.release_waiter(code.code());
+                return Ok((code, self.state_files.into_node_dirs()));
             }
-            self.next(&mut signals).await;
+            self.wait_for_input(&mut signals).await;
         }
     }
 
-    async fn next(&mut self, signals: &mut Signals) {
-        let wake = self.wake();
+    async fn wait_for_input(&mut self, signals: &mut Signals) {
+        let wake_at = self.next_wakeup();
         // All branches are cancel-safe: channel receives, a signal stream, a timer.
         tokio::select! {
             Some(msg) = self.messages.recv() => self.on_messages(msg),
             Some(command) = self.commands.recv() => command(self),
             Some(signal) = signals.next() => self.on_signal(signal),
-            () = sleep_until(wake) => {}
+            () = sleep_until(wake_at) => {}
         }
     }
 
     fn now(&self) -> Time {
-        self.zero.elapsed()
+        self.clock_origin.elapsed()
     }
 
-    /// Addresses to show to people. Empty while nothing listens.
+    /// Addresses to show to users. Empty while nothing listens.
     fn addresses(&self) -> Vec<String> {
-        let mut all = self.ports.listeners().addresses();
+        let mut addresses = self.ports.listeners().addresses();
         // The api daemon opens the port of the demo itself.
         let demo = &self.config.settings.demo;
-        if demo.on && demo.addr.0.port() != 0 && !all.is_empty() {
-            all.push(format!("demo http://{}/chatdemo", demo.addr.0));
+        if demo.on && demo.addr.0.port() != 0 && !addresses.is_empty() {
+            addresses.push(format!("demo http://{}/chatdemo", demo.addr.0));
         }
-        all
+        addresses
     }
 
     /// Runs the table once, carries out its actions, and publishes the result.
-    fn turn(&mut self) {
-        if self.first.as_ref().and_then(FirstStart::again_at).is_some_and(|at| at <= Instant::now()) {
-            self.first_start();
+    fn tick(&mut self) {
+        if self.first_start.as_ref().and_then(FirstStart::retry_at).is_some_and(|at| at <= Instant::now()) {
+            self.begin_first_start();
         }
         let actions = self.table.tick(self.now());
-        self.perform(actions);
+        self.run_actions(actions);
         if self.table.is_down() {
             self.ports.close(&mut self.notifier);
         }
         self.publish();
-        self.notifier.turn(&self.published.snapshot(), self.table.next_deadline().is_some());
-        self.record();
+        self.notifier.update(&self.published.snapshot(), self.table.next_deadline().is_some());
+        self.save_registry();
     }
 
-    fn wake(&self) -> Option<Instant> {
-        let steady = |s: State| matches!(s, State::Ready | State::Down | State::Failed | State::Exited);
+    fn next_wakeup(&self) -> Option<Instant> {
+        let is_steady = |s: State| matches!(s, State::Ready | State::Down | State::Failed | State::Exited);
         // If the epoch could not be written to disk, the node table was not published. Try again soon, even if nothing else happens.
-        let unpublished = !self.files.has_epoch(self.table.epoch());
-        let moving = unpublished || self.published.snapshot().instances.iter().any(|i| !steady(i.state)) || !self.table.ops().is_empty();
-        let refresh = moving.then(|| Instant::now() + REFRESH);
-        let due = self.table.next_deadline().map(|at| self.zero + at);
-        let again = self.first.as_ref().and_then(FirstStart::again_at);
-        [refresh, due, again, self.published.hold_until(), self.notifier.next()].into_iter().flatten().min()
+        let unpublished = !self.state_files.has_epoch(self.table.epoch());
+        let is_changing =
+            unpublished || self.published.snapshot().instances.iter().any(|i| !is_steady(i.state)) || !self.table.ops().is_empty();
+        let refresh = is_changing.then(|| Instant::now() + STATUS_REFRESH_INTERVAL);
+        let due = self.table.next_deadline().map(|at| self.clock_origin + at);
+        let retry_at = self.first_start.as_ref().and_then(FirstStart::retry_at);
+        [refresh, due, retry_at, self.published.hold_until(), self.notifier.next_due()].into_iter().flatten().min()
     }
 
     /// Handles all messages that have arrived.
     fn on_messages(&mut self, first: Msg) {
-        let more: Vec<Msg> = std::iter::from_fn(|| self.messages.try_recv().ok()).take(FACTS_MAX).collect();
+        let more: Vec<Msg> = std::iter::from_fn(|| self.messages.try_recv().ok()).take(ENGINE_MESSAGES_MAX).collect();
         // Handle the end of a process last, because its other messages are older.
-        let (ends, others): (Vec<Msg>, Vec<Msg>) = std::iter::once(first).chain(more).partition(|msg| matches!(msg, Msg::Ended(..)));
-        others.into_iter().chain(ends).for_each(|msg| self.on_message(msg));
+        let (exits, others): (Vec<Msg>, Vec<Msg>) =
+            std::iter::once(first).chain(more).partition(|msg| matches!(msg, Msg::ProcessExited(..)));
+        others.into_iter().chain(exits).for_each(|msg| self.on_message(msg));
     }
 
     fn on_message(&mut self, msg: Msg) {
         match msg {
-            Msg::Fact(name, generation, fact) => self.table.hear(self.now(), name, generation, fact),
-            Msg::Tried(outcome) => self.tried(outcome),
-            Msg::Quiesced(op, report, done) => self.table.quiesced(self.now(), op, report, done),
-            Msg::Ended(name, generation) => self.on_end(name, generation),
-            Msg::Loaded(loaded) => self.loaded(loaded),
-            Msg::CallerLeft(op) => self.caller_left(op),
+            Msg::ProcessEvent(name, generation, event) => self.table.apply_event(self.now(), name, generation, event),
+            Msg::TrialFinished(outcome) => self.on_trial_finished(outcome),
+            Msg::QuiesceReport(op, report, done) => self.table.on_quiesce_report(self.now(), op, report, done),
+            Msg::ProcessExited(name, generation) => self.on_process_exit(name, generation),
+            Msg::ConfigLoaded(loaded) => self.on_config_loaded(loaded),
+            Msg::CallerDisconnected(op) => self.on_caller_disconnect(op),
         }
     }
 }

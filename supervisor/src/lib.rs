@@ -12,21 +12,21 @@
 
 pub mod check;
 pub mod config;
+pub mod config_diff;
 pub mod console;
 pub mod control;
 pub mod early_stop;
 pub mod engine;
-pub mod failure;
+pub mod error_chain;
 mod files;
 mod hash;
-pub mod limits;
 pub mod metrics;
+pub mod node_dirs;
 pub mod observe;
-mod outlet;
+mod output_queue;
 pub mod panic;
 pub mod programs;
-pub mod reload;
-pub mod runtime;
+pub mod resource_limits;
 pub mod service;
 pub mod spec;
 pub mod systemd;

@@ -7,7 +7,7 @@ use wk_types::{Daemon, Exit};
 
 use crate::observe::timing::{PHASES, phases};
 use crate::table::cause::Cause;
-use crate::table::{EndStep, Kind, Measure};
+use crate::table::{Measurement, OpKind, TerminationStep};
 
 const CAUSES: [&str; 10] = ["exit", "signal", "unknown", "spawn", "start-timeout", "hang", "identity", "oom", "daemonised", "unready"];
 const SIGNALS: [&str; 3] = ["term", "abort", "kill"];
@@ -21,13 +21,13 @@ const START_BUCKETS_S: [f64; 9] = [0.001, 0.005, 0.025, 0.1, 0.5, 2.5, 10.0, 60.
 
 #[derive(Debug)]
 pub struct Counters {
-    page: Metrics,
+    registry: Metrics,
     crashes: CounterVec,
     restarts: CounterGrid,
     signals: CounterVec,
     escalations: CounterVec,
-    misses: CounterVec,
-    loops: CounterVec,
+    health_misses: CounterVec,
+    crash_loops: CounterVec,
     start_seconds: HistogramGrid,
     stop_seconds: HistogramVec,
     op_seconds: HistogramGrid,
@@ -42,7 +42,7 @@ pub struct Counters {
     /// Events dropped because the queue was full.
     pub events_dropped: IntCounter,
     /// Events of crash loops that were held back, to be reported as one event.
-    pub events_folded: IntCounter,
+    pub events_coalesced: IntCounter,
     /// Events that are in memory but could not be written to the file.
     pub events_unwritten: IntCounter,
     /// Events that the systemd journal did not accept.
@@ -53,106 +53,116 @@ pub struct Counters {
 
 impl Default for Counters {
     fn default() -> Self {
-        let page = Metrics::new();
+        let registry = Metrics::new();
         let names = Daemon::ALL.map(Daemon::name);
         let (daemon, cause) = (("daemon", names.as_slice()), ("cause", CAUSES.as_slice()));
         let (op, result) = (("op", OPS.as_slice()), ("result", RESULTS.as_slice()));
         Self {
-            crashes: page.counter_vec("wk_supervisor_crashes_total", "Processes that crashed, by cause.", "cause", &CAUSES),
-            restarts: page.counter_grid("wk_supervisor_restarts_total", "Processes started after a crash, by its cause.", daemon, cause),
-            signals: page.counter_vec("wk_supervisor_signals_total", "Signals sent to daemons.", "signal", &SIGNALS),
-            escalations: page.counter_vec(
+            crashes: registry.counter_vec("wk_supervisor_crashes_total", "Processes that crashed, by cause.", "cause", &CAUSES),
+            restarts: registry.counter_grid(
+                "wk_supervisor_restarts_total",
+                "Processes started after a crash, by its cause.",
+                daemon,
+                cause,
+            ),
+            signals: registry.counter_vec("wk_supervisor_signals_total", "Signals sent to daemons.", "signal", &SIGNALS),
+            escalations: registry.counter_vec(
                 "wk_supervisor_kill_escalations_total",
                 "SIGKILLs because a milder signal did not end a daemon in time.",
                 "daemon",
                 &names,
             ),
-            misses: page.counter_vec("wk_supervisor_health_misses_total", "Liveness checks that were not answered.", "daemon", &names),
-            loops: page.counter_vec("wk_supervisor_crash_loops_total", "Crash loops that began.", "daemon", &names),
-            start_seconds: page.histogram_grid(
+            health_misses: registry.counter_vec(
+                "wk_supervisor_health_misses_total",
+                "Liveness checks that were not answered.",
+                "daemon",
+                &names,
+            ),
+            crash_loops: registry.counter_vec("wk_supervisor_crash_loops_total", "Crash loops that began.", "daemon", &names),
+            start_seconds: registry.histogram_grid(
                 "wk_supervisor_start_seconds",
                 "Time of a start: exec, init (to the first answer), wait (for what it requires), handshake, total. Unit: s.",
                 &START_BUCKETS_S,
                 daemon,
                 ("phase", &PHASES),
             ),
-            stop_seconds: page.histogram_vec("wk_supervisor_stop_seconds", "Time of a requested stop. Unit: s.", &OP_BUCKETS_S, daemon),
-            op_seconds: page.histogram_grid(
+            stop_seconds: registry.histogram_vec("wk_supervisor_stop_seconds", "Time of a requested stop. Unit: s.", &OP_BUCKETS_S, daemon),
+            op_seconds: registry.histogram_grid(
                 "wk_supervisor_op_seconds",
                 "Time of starts, stops, restarts, rolls and scales, their waiting included. Unit: s.",
                 &OP_BUCKETS_S,
                 op,
                 result,
             ),
-            health_rtt: page.histogram("wk_supervisor_health_rtt_seconds", "Time of a liveness check. Unit: s.", LATENCY_BUCKETS_S),
-            engine_lag: page.histogram(
+            health_rtt: registry.histogram("wk_supervisor_health_rtt_seconds", "Time of a liveness check. Unit: s.", LATENCY_BUCKETS_S),
+            engine_lag: registry.histogram(
                 "wk_supervisor_engine_lag_seconds",
                 "Delay of the supervisor in running checks that were due. Unit: s.",
                 LATENCY_BUCKETS_S,
             ),
-            stalls: page.counter("wk_supervisor_stall_reports_total", "Reports of a daemon that takes no messages from another."),
-            adopted: page.counter("wk_supervisor_adopted_total", "Processes taken over from an earlier supervisor."),
-            events_dropped: page.counter("wk_supervisor_events_dropped_total", "Events lost because the supervisor was behind."),
-            events_folded: page
+            stalls: registry.counter("wk_supervisor_stall_reports_total", "Reports of a daemon that takes no messages from another."),
+            adopted: registry.counter("wk_supervisor_adopted_total", "Processes taken over from an earlier supervisor."),
+            events_dropped: registry.counter("wk_supervisor_events_dropped_total", "Events lost because the supervisor was behind."),
+            events_coalesced: registry
                 .counter("wk_supervisor_events_folded_total", "Events of crash loops that were held back, to be reported as one."),
-            events_unwritten: page.counter("wk_supervisor_events_unwritten_total", "Events that could not be written to events.jsonl."),
-            log_rotations: page.counter("wk_supervisor_log_rotations_total", "Logs that reached their size limit and were rotated."),
-            journal_dropped: page.counter("wk_supervisor_journal_dropped_total", "Events that the systemd journal did not take."),
-            page,
+            events_unwritten: registry.counter("wk_supervisor_events_unwritten_total", "Events that could not be written to events.jsonl."),
+            log_rotations: registry.counter("wk_supervisor_log_rotations_total", "Logs that reached their size limit and were rotated."),
+            journal_dropped: registry.counter("wk_supervisor_journal_dropped_total", "Events that the systemd journal did not take."),
+            registry,
         }
     }
 }
 
-fn index(daemon: Daemon) -> usize {
+fn daemon_index(daemon: Daemon) -> usize {
     Daemon::ALL.iter().position(|d| *d == daemon).expect("every daemon is in the list of all")
 }
 
-fn index_of(cause: &Cause) -> usize {
+fn cause_index(cause: &Cause) -> usize {
     CAUSES.iter().position(|c| *c == cause.label()).expect("every label is in the list of causes")
 }
 
 impl Counters {
-    pub fn crash(&self, cause: &Cause) {
-        self.crashes.at(index_of(cause)).inc();
+    pub fn record_crash(&self, cause: &Cause) {
+        self.crashes.at(cause_index(cause)).inc();
     }
 
-    pub fn crash_loop(&self, daemon: Daemon) {
-        self.loops.at(index(daemon)).inc();
+    pub fn record_crash_loop(&self, daemon: Daemon) {
+        self.crash_loops.at(daemon_index(daemon)).inc();
     }
 
     /// Counts a measurement of the table.
-    pub fn measure(&self, daemon: Daemon, measure: &Measure) {
-        let row = index(daemon);
-        match measure {
-            Measure::Restarted(cause) => self.restarts.at(row, index_of(cause)).inc(),
-            Measure::Started(times) => {
+    pub fn record_measurement(&self, daemon: Daemon, measurement: &Measurement) {
+        let row = daemon_index(daemon);
+        match measurement {
+            Measurement::Restarted(cause) => self.restarts.at(row, cause_index(cause)).inc(),
+            Measurement::Started(times) => {
                 for (column, time) in phases(times).into_iter().flatten().enumerate() {
                     self.start_seconds.at(row, column).observe(time.as_secs_f64());
                 }
             }
-            Measure::Stopped(time) => self.stop_seconds.at(row).observe(time.as_secs_f64()),
-            Measure::Escalated => self.escalations.at(row).inc(),
-            Measure::Missed => self.misses.at(row).inc(),
+            Measurement::Stopped(time) => self.stop_seconds.at(row).observe(time.as_secs_f64()),
+            Measurement::KillEscalated => self.escalations.at(row).inc(),
+            Measurement::CheckMissed => self.health_misses.at(row).inc(),
         }
     }
 
-    pub fn signal(&self, step: EndStep) {
-        // [`EndStep`] has the order of `SIGNALS`.
+    pub fn record_signal(&self, step: TerminationStep) {
+        // [`TerminationStep`] has the order of `SIGNALS`.
         self.signals.at(step as usize).inc();
     }
 
-    pub fn op(&self, kind: Kind, exit: Exit, age: Duration) {
-        let Some(row) = OPS.iter().position(|op| *op == kind.name()) else { return };
+    pub fn record_op(&self, op_kind: OpKind, exit: Exit, duration: Duration) {
+        let Some(row) = OPS.iter().position(|op| *op == op_kind.name()) else { return };
         let column = match exit {
-            Exit::Done => 0,
+            Exit::Success => 0,
             Exit::Cancelled => 1,
             _ => 2,
         };
-        self.op_seconds.at(row, column).observe(age.as_secs_f64());
+        self.op_seconds.at(row, column).observe(duration.as_secs_f64());
     }
 
-    pub fn text(&self) -> String {
-        self.page.gather()
+    pub fn render(&self) -> String {
+        self.registry.gather()
     }
 }
 
@@ -167,13 +177,13 @@ mod tests {
     use crate::table::cause::Exit;
 
     #[test]
-    fn every_word_of_the_closed_sets_has_its_place() {
+    fn every_label_value_has_a_series() {
         let counters = Counters::default();
         for daemon in Daemon::ALL {
-            counters.measure(daemon, &Measure::Missed);
+            counters.record_measurement(daemon, &Measurement::CheckMissed);
         }
-        for kind in [Kind::Start, Kind::Stop, Kind::Restart, Kind::Roll, Kind::Scale(Daemon::Api, 1)] {
-            counters.op(kind, wk_types::Exit::Cancelled, Duration::from_secs(1));
+        for op_kind in [OpKind::Start, OpKind::Stop, OpKind::Restart, OpKind::Roll, OpKind::Scale(Daemon::Api, 1)] {
+            counters.record_op(op_kind, wk_types::Exit::Cancelled, Duration::from_secs(1));
         }
         let causes = [
             Cause::Exit(Exit::Code(1)),
@@ -188,17 +198,17 @@ mod tests {
             Cause::Unready,
         ];
         for cause in causes {
-            counters.crash(&cause);
-            counters.measure(Daemon::Api, &Measure::Restarted(cause));
+            counters.record_crash(&cause);
+            counters.record_measurement(Daemon::Api, &Measurement::Restarted(cause));
         }
-        let page = counters.text();
-        let ones = |family: &str| page.lines().filter(|l| l.starts_with(family) && l.ends_with(" 1")).count();
-        assert_eq!((ones("wk_supervisor_crashes_total"), ones("wk_supervisor_restarts_total")), (10, 10), "{page}");
-        assert_eq!((ones("wk_supervisor_health_misses_total"), ones("wk_supervisor_op_seconds_count")), (7, 5), "{page}");
+        let page = counters.render();
+        let count_ones = |family: &str| page.lines().filter(|l| l.starts_with(family) && l.ends_with(" 1")).count();
+        assert_eq!((count_ones("wk_supervisor_crashes_total"), count_ones("wk_supervisor_restarts_total")), (10, 10), "{page}");
+        assert_eq!((count_ones("wk_supervisor_health_misses_total"), count_ones("wk_supervisor_op_seconds_count")), (7, 5), "{page}");
     }
 
     #[test]
-    fn families_of_all_processes_stay_together() {
+    fn merge_keeps_metric_families_together() {
         let page = |n: u32| format!("# HELP a Text.\n# TYPE a counter\na {n}\n# HELP b Text.\n# TYPE b gauge\nb{{x=\"y\"}} {n}\n");
         let merged = merge(&[("cluster@0".into(), page(1)), ("api@0".into(), page(2))]);
         assert_eq!(

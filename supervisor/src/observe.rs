@@ -2,6 +2,6 @@
 
 pub mod events;
 pub mod logs;
-pub mod sample;
-pub mod starts;
+pub mod sampler;
+pub mod start_history;
 pub mod timing;

@@ -4,9 +4,9 @@ use std::panic;
 
 /// Installs a panic hook that prints the usual text, writes a line to the log, and aborts.
 pub fn abort_on_panic() {
-    let usual = panic::take_hook();
+    let default_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
-        usual(info);
+        default_hook(info);
         tracing::error!(%info, "panic");
         std::process::abort();
     }));
@@ -19,21 +19,21 @@ mod tests {
 
     use wk_config::Env;
 
-    const VARIABLE: &str = "WK_TEST_PANIC";
+    const PANIC_ENV_VAR: &str = "WK_TEST_PANIC";
 
     /// Runs this test program again, which then panics in a thread that is never joined.
     #[test]
     fn row_33_a_panic_in_any_thread_ends_the_process() {
-        if Env::process().get(VARIABLE).is_some() {
+        if Env::from_process().get(PANIC_ENV_VAR).is_some() {
             super::abort_on_panic();
-            std::thread::spawn(|| assert!(Env::process().get(VARIABLE).is_none(), "as told"));
+            std::thread::spawn(|| assert!(Env::from_process().get(PANIC_ENV_VAR).is_none(), "as told"));
             loop {
                 std::thread::park();
             }
         }
         let name = "panic::tests::row_33_a_panic_in_any_thread_ends_the_process";
-        let mut again = Command::new(std::env::current_exe().unwrap());
-        let status = again.args(["--exact", name]).env(VARIABLE, "1").stdout(Stdio::null()).stderr(Stdio::null()).status().unwrap();
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        let status = command.args(["--exact", name]).env(PANIC_ENV_VAR, "1").stdout(Stdio::null()).stderr(Stdio::null()).status().unwrap();
         assert_eq!(status.signal(), Some(libc::SIGABRT));
     }
 }

@@ -13,19 +13,19 @@ const LINKS_MAX: usize = 40;
 
 /// Location of the daemons' programs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Programs {
+pub enum ProgramLocation {
     /// They are in this folder.
     Folder(PathBuf),
     /// They are beside the file to which this path leads.
-    Beside(PathBuf),
+    SiblingOf(PathBuf),
 }
 
-impl Programs {
+impl ProgramLocation {
     /// Present path of a program.
     pub fn path(&self, name: &str) -> PathBuf {
         match self {
             Self::Folder(folder) => folder.join(name),
-            Self::Beside(program) => {
+            Self::SiblingOf(program) => {
                 let target = |link: &PathBuf| Some(link.parent()?.join(fs::read_link(link).ok()?));
                 let chain = std::iter::successors(Some(program.clone()), target).take(LINKS_MAX);
                 chain.last().unwrap_or_default().with_file_name(name)
@@ -38,7 +38,7 @@ impl Programs {
 ///
 /// # Errors
 /// The path is relative and the working folder is gone, or `/proc` cannot be read.
-pub fn own_path() -> io::Result<&'static Path> {
+pub fn invoked_path() -> io::Result<&'static Path> {
     // Keep the first result, because the working folder may be removed later.
     static PATH: OnceLock<PathBuf> = OnceLock::new();
     if let Some(path) = PATH.get() {
@@ -53,9 +53,9 @@ pub fn own_path() -> io::Result<&'static Path> {
 
 /// Makes a path absolute. Prefers the shell's `PWD`, because the kernel has resolved the links in the working folder.
 fn absolute(path: &Path) -> io::Result<PathBuf> {
-    let is_here = |pwd: &PathBuf| fs::canonicalize(pwd).is_ok_and(|real| std::env::current_dir().is_ok_and(|here| here == real));
+    let is_current_dir = |pwd: &PathBuf| fs::canonicalize(pwd).is_ok_and(|real| std::env::current_dir().is_ok_and(|cwd| cwd == real));
     let stays_inside = !path.components().any(|part| part == Component::ParentDir);
-    let pwd = Env::process().get("PWD").map(PathBuf::from).filter(|pwd| stays_inside && is_here(pwd));
+    let pwd = Env::from_process().get("PWD").map(PathBuf::from).filter(|pwd| stays_inside && is_current_dir(pwd));
     std::path::absolute(pwd.unwrap_or_default().join(path))
 }
 
@@ -66,14 +66,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn follows_links_to_the_program_and_keeps_links_to_folders() {
+    fn resolves_program_symlinks_but_keeps_folder_symlinks() {
         let dir = tempfile::tempdir().unwrap();
-        let at = |path: &str| dir.path().join(path);
-        fs::create_dir(at("r1")).unwrap();
-        symlink("r1", at("current")).unwrap();
-        symlink("current/wksupervisor", at("link")).unwrap();
-        symlink("loop", at("loop")).unwrap();
-        let api = |program| Programs::Beside(at(program)).path("wk-api");
-        assert_eq!([api("current/wksupervisor"), api("link"), api("loop")], ["current/wk-api", "current/wk-api", "wk-api"].map(at));
+        let in_dir = |path: &str| dir.path().join(path);
+        fs::create_dir(in_dir("r1")).unwrap();
+        symlink("r1", in_dir("current")).unwrap();
+        symlink("current/wksupervisor", in_dir("link")).unwrap();
+        symlink("loop", in_dir("loop")).unwrap();
+        let api_path = |program| ProgramLocation::SiblingOf(in_dir(program)).path("wk-api");
+        assert_eq!(
+            [api_path("current/wksupervisor"), api_path("link"), api_path("loop")],
+            ["current/wk-api", "current/wk-api", "wk-api"].map(in_dir)
+        );
     }
 }

@@ -5,10 +5,12 @@ use std::num::NonZeroU16;
 use std::time::Duration;
 
 use wk_config::{DaemonPolicy, LivenessPolicy, Restart};
-use wk_node::graph;
+use wk_node::dependencies;
 use wk_types::{Daemon, Pool};
 
-use crate::limits::{HARD_STOP, START_TIMEOUT_MAX, STOP_TIMEOUT, TERM_DEADLINE, TERM_DEADLINE_CLUSTER, TERM_DEADLINE_GATEWAY};
+use crate::resource_limits::{
+    HARD_STOP_TIMEOUT, START_TIMEOUT_MAX, STOP_TIMEOUT, TERM_DEADLINE, TERM_DEADLINE_CLUSTER, TERM_DEADLINE_GATEWAY,
+};
 use crate::table::cause::{Cause, Exit};
 
 /// One kind of daemon.
@@ -23,18 +25,18 @@ pub struct DaemonSpec {
     /// Arguments of the program.
     pub args: Vec<&'static str>,
     /// Daemons that run inside the process of this one. They have their own sockets and rows in the node table, but no process of their own.
-    pub hosts: Vec<Daemon>,
+    pub hosted: Vec<Daemon>,
     /// Whether it accepts clients. It then receives `Admit` after a start, and `Quiesce` as the first step of a stop.
-    pub admits: bool,
+    pub accepts_clients: bool,
     /// Longest time from SIGTERM to exit.
     pub term_deadline: Duration,
-    /// Longest time from spawn to the first health answer, and also from activation to Ready.
+    /// Longest time from spawn to the first health response, and also from activation to Ready.
     pub start_timeout: Duration,
     /// Longest start of a daemon that makes progress. Its `start_timeout` is extended up to this time.
     pub start_timeout_max: Duration,
     /// If set, a daemon that still makes progress at its stop deadline is killed only after this time.
-    pub hard_stop: Option<Duration>,
-    /// Restart pauses, liveness checks and limits from the configuration.
+    pub hard_stop_timeout: Option<Duration>,
+    /// Restart delays, liveness checks and limits from the configuration.
     pub policy: DaemonPolicy,
     /// `oom_score_adj`: the process with the highest value is killed first when the machine has no memory left. Why: `docs/supervisor.md` §6.
     pub oom_score: i16,
@@ -42,46 +44,46 @@ pub struct DaemonSpec {
 
 impl DaemonSpec {
     /// Whether the policy forbids a restart after this crash. `crashes`: number of crashes in a row.
-    pub fn gives_up(&self, crashes: u32) -> bool {
+    pub fn should_give_up(&self, crashes: u32) -> bool {
         self.policy.restart == Restart::Never || (self.policy.max_restarts > 0 && crashes > self.policy.max_restarts)
     }
 
     /// Whether this is a regular end, after which the policy does not start the daemon again.
-    pub fn ends_well(&self, cause: &Cause) -> bool {
+    pub fn is_final_clean_exit(&self, cause: &Cause) -> bool {
         self.policy.restart != Restart::Always && *cause == Cause::Exit(Exit::Code(0))
     }
 }
 
 /// All daemons of a node.
 #[derive(Debug, Clone)]
-pub struct Spec {
+pub struct NodeSpec {
     /// Daemons in the order of [`Daemon::ALL`], which is the order of a start.
     pub daemons: BTreeMap<Daemon, DaemonSpec>,
-    /// Time limit for a stop of the whole node. After it, each step gets only [`crate::limits::FAST_DEADLINE`].
+    /// Time limit for a stop of the whole node. After it, each step gets only [`crate::resource_limits::FAST_DEADLINE`].
     pub stop_timeout: Duration,
     /// Number of processes that may start at the same time. Not set: no limit.
-    pub parallel: Option<NonZeroU16>,
+    pub start_parallelism: Option<NonZeroU16>,
 }
 
 /// The requirements of the daemons are invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SpecError {
     /// Daemons require each other. Contains the whole cycle.
-    #[error("daemons require each other in a circle: {}", names(.0))]
+    #[error("daemons require each other in a circle: {}", format_cycle(.0))]
     Cycle(Vec<Daemon>),
     /// A daemon requires one that is not part of the node.
     #[error("{0} requires {1}, which is not part of this node")]
     Unknown(Daemon, Daemon),
 }
 
-fn names(path: &[Daemon]) -> String {
+fn format_cycle(path: &[Daemon]) -> String {
     path.iter().map(|d| d.name()).collect::<Vec<_>>().join(" → ")
 }
 
-impl Spec {
+impl NodeSpec {
     /// Daemons whose stop deadline is extended while they make progress, each with its maximum stop time.
-    pub fn hard_stops(&self) -> BTreeMap<Daemon, Duration> {
-        self.daemons.iter().filter_map(|(daemon, spec)| Some((*daemon, spec.hard_stop?))).collect()
+    pub fn hard_stop_timeouts(&self) -> BTreeMap<Daemon, Duration> {
+        self.daemons.iter().filter_map(|(daemon, spec)| Some((*daemon, spec.hard_stop_timeout?))).collect()
     }
 
     pub fn policy(&self, daemon: Daemon) -> DaemonPolicy {
@@ -96,65 +98,66 @@ impl Spec {
     /// Standard daemons and requirements, see `docs/supervisor.md` §2.
     pub fn standard(start_timeout: Duration) -> Self {
         use Daemon::{Api, Cluster, Gateway, PluginHost, Worker};
-        let plain = |binary, daemon| DaemonSpec {
-            requires: graph::requires(daemon).to_vec(),
-            required: graph::required(daemon),
+        let default_spec = |binary, daemon| DaemonSpec {
+            requires: dependencies::dependencies(daemon).to_vec(),
+            required: dependencies::is_required(daemon),
             binary,
             args: Vec::new(),
-            hosts: Vec::new(),
-            admits: graph::admits(daemon),
+            hosted: Vec::new(),
+            accepts_clients: dependencies::accepts_clients(daemon),
             term_deadline: TERM_DEADLINE,
             start_timeout,
             start_timeout_max: start_timeout.max(START_TIMEOUT_MAX),
-            hard_stop: None,
+            hard_stop_timeout: None,
             policy: DaemonPolicy::default(),
             oom_score: 200,
         };
-        let worker = |pool: Pool| DaemonSpec { args: vec!["--pool", pool.name()], oom_score: 500, ..plain("wk-worker", Worker(pool)) };
+        let worker =
+            |pool: Pool| DaemonSpec { args: vec!["--pool", pool.name()], oom_score: 500, ..default_spec("wk-worker", Worker(pool)) };
         let daemons = BTreeMap::from([
             (
                 Cluster,
                 DaemonSpec {
                     term_deadline: TERM_DEADLINE_CLUSTER,
-                    hard_stop: Some(HARD_STOP),
+                    hard_stop_timeout: Some(HARD_STOP_TIMEOUT),
                     oom_score: 0,
-                    ..plain("wk-cluster", Cluster)
+                    ..default_spec("wk-cluster", Cluster)
                 },
             ),
-            (Gateway, DaemonSpec { term_deadline: TERM_DEADLINE_GATEWAY, ..plain("wk-gateway", Gateway) }),
-            (Api, plain("wk-api", Api)),
+            (Gateway, DaemonSpec { term_deadline: TERM_DEADLINE_GATEWAY, ..default_spec("wk-gateway", Gateway) }),
+            (Api, default_spec("wk-api", Api)),
             (Worker(Pool::User), worker(Pool::User)),
             (Worker(Pool::Channel), worker(Pool::Channel)),
             (Worker(Pool::Push), worker(Pool::Push)),
-            (PluginHost, DaemonSpec { oom_score: 900, ..plain("wk-plugin-host", PluginHost) }),
+            (PluginHost, DaemonSpec { oom_score: 900, ..default_spec("wk-plugin-host", PluginHost) }),
         ]);
-        Self { daemons, stop_timeout: STOP_TIMEOUT, parallel: None }
+        Self { daemons, stop_timeout: STOP_TIMEOUT, start_parallelism: None }
     }
 
     /// Runs all worker pools in the process of the user pool. Messages then cross fewer processes, but the pools crash together.
     #[must_use]
-    pub fn pools_together(mut self) -> Self {
+    pub fn with_single_worker_process(mut self) -> Self {
         let host = Daemon::Worker(Pool::User);
-        let others = [Daemon::Worker(Pool::Channel), Daemon::Worker(Pool::Push)];
-        self.daemons.retain(|daemon, _| !others.contains(daemon));
+        let hosted_pools = [Daemon::Worker(Pool::Channel), Daemon::Worker(Pool::Push)];
+        self.daemons.retain(|daemon, _| !hosted_pools.contains(daemon));
         for spec in self.daemons.values_mut() {
-            spec.requires.retain(|daemon| !others.contains(daemon));
+            spec.requires.retain(|daemon| !hosted_pools.contains(daemon));
         }
         if let Some(spec) = self.daemons.get_mut(&host) {
             spec.args = vec!["--pool", "user,channel,push"];
-            spec.hosts = others.to_vec();
+            spec.hosted = hosted_pools.to_vec();
         }
         self
     }
 
     /// Returns the daemon whose process runs this one. Usually that is the daemon itself.
-    pub fn host(&self, daemon: Daemon) -> Daemon {
-        self.daemons.iter().find(|(_, spec)| spec.hosts.contains(&daemon)).map_or(daemon, |(host, _)| *host)
+    pub fn host_for(&self, daemon: Daemon) -> Daemon {
+        self.daemons.iter().find(|(_, spec)| spec.hosted.contains(&daemon)).map_or(daemon, |(host, _)| *host)
     }
 
     /// A daemon and the daemons that run inside its process.
-    pub fn housed(&self, daemon: Daemon) -> impl Iterator<Item = Daemon> + '_ {
-        std::iter::once(daemon).chain(self.daemons.get(&daemon).into_iter().flat_map(|spec| spec.hosts.iter().copied()))
+    pub fn daemons_in_process(&self, daemon: Daemon) -> impl Iterator<Item = Daemon> + '_ {
+        std::iter::once(daemon).chain(self.daemons.get(&daemon).into_iter().flat_map(|spec| spec.hosted.iter().copied()))
     }
 
     /// Longest chain of daemons that have to stop one after the other, and the sum of their deadlines.
@@ -163,11 +166,11 @@ impl Spec {
     }
 
     fn longest_stop_from(&self, from: Daemon) -> (Duration, Vec<Daemon>) {
-        let own = self.daemons.get(&from).map_or(Duration::ZERO, |s| s.term_deadline);
-        let below = self.requires(from).map(|d| self.longest_stop_from(d)).max_by_key(|(time, _)| *time);
-        let (time, mut path) = below.unwrap_or_default();
+        let deadline = self.daemons.get(&from).map_or(Duration::ZERO, |s| s.term_deadline);
+        let longest_dependency = self.requires(from).map(|d| self.longest_stop_from(d)).max_by_key(|(time, _)| *time);
+        let (time, mut path) = longest_dependency.unwrap_or_default();
         path.insert(0, from);
-        (own + time, path)
+        (deadline + time, path)
     }
 
     /// Refuses cycles of requirements, and required daemons that are not part of the node.
@@ -175,15 +178,15 @@ impl Spec {
     /// # Errors
     /// The first problem found, with the whole cycle.
     pub fn check(&self) -> Result<(), SpecError> {
-        let mut done = Vec::new();
+        let mut visited = Vec::new();
         for daemon in self.daemons.keys() {
-            self.visit(*daemon, &mut Vec::new(), &mut done)?;
+            self.visit(*daemon, &mut Vec::new(), &mut visited)?;
         }
         Ok(())
     }
 
-    fn visit(&self, daemon: Daemon, path: &mut Vec<Daemon>, done: &mut Vec<Daemon>) -> Result<(), SpecError> {
-        if done.contains(&daemon) {
+    fn visit(&self, daemon: Daemon, path: &mut Vec<Daemon>, visited: &mut Vec<Daemon>) -> Result<(), SpecError> {
+        if visited.contains(&daemon) {
             return Ok(());
         }
         if let Some(start) = path.iter().position(|d| *d == daemon) {
@@ -195,10 +198,10 @@ impl Spec {
         let spec = self.daemons.get(&daemon).ok_or(SpecError::Unknown(from, daemon))?;
         path.push(daemon);
         for next in &spec.requires {
-            self.visit(*next, path, done)?;
+            self.visit(*next, path, visited)?;
         }
         path.pop();
-        done.push(daemon);
+        visited.push(daemon);
         Ok(())
     }
 
@@ -207,9 +210,9 @@ impl Spec {
         self.daemons.get(&daemon).into_iter().flat_map(|s| s.requires.iter().copied())
     }
 
-    /// True when `later` requires `earlier`, directly or through others.
-    pub fn depends(&self, later: Daemon, earlier: Daemon) -> bool {
-        self.requires(later).any(|d| d == earlier || self.depends(d, earlier))
+    /// True when `dependent` requires `dependency`, directly or through others.
+    pub fn depends_on(&self, dependent: Daemon, dependency: Daemon) -> bool {
+        self.requires(dependent).any(|d| d == dependency || self.depends_on(d, dependency))
     }
 }
 
@@ -218,36 +221,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn standard_graph_is_sound() {
-        let spec = Spec::standard(Duration::from_secs(60));
+    fn standard_graph_is_valid() {
+        let spec = NodeSpec::standard(Duration::from_secs(60));
         spec.check().unwrap();
         assert_eq!(spec.daemons.len(), Daemon::ALL.len());
-        assert!(spec.depends(Daemon::PluginHost, Daemon::Cluster));
-        assert!(!spec.depends(Daemon::Cluster, Daemon::PluginHost));
+        assert!(spec.depends_on(Daemon::PluginHost, Daemon::Cluster));
+        assert!(!spec.depends_on(Daemon::Cluster, Daemon::PluginHost));
     }
 
     #[test]
-    fn pools_together_are_one_process_and_the_graph_stays_sound() {
-        let spec = Spec::standard(Duration::from_secs(60)).pools_together();
+    fn single_worker_process_keeps_graph_valid() {
+        let spec = NodeSpec::standard(Duration::from_secs(60)).with_single_worker_process();
         spec.check().unwrap();
         let (user, push) = (Daemon::Worker(Pool::User), Daemon::Worker(Pool::Push));
         assert!(!spec.daemons.contains_key(&push));
-        assert_eq!((spec.host(push), spec.host(user), spec.host(Daemon::Api)), (user, user, Daemon::Api));
-        assert_eq!(spec.housed(user).count(), 3);
-        assert!(spec.depends(Daemon::PluginHost, user));
+        assert_eq!((spec.host_for(push), spec.host_for(user), spec.host_for(Daemon::Api)), (user, user, Daemon::Api));
+        assert_eq!(spec.daemons_in_process(user).count(), 3);
+        assert!(spec.depends_on(Daemon::PluginHost, user));
     }
 
     #[test]
-    fn row_72_a_cycle_is_refused_and_printed() {
-        let mut spec = Spec::standard(Duration::from_secs(60));
+    fn row_72_cycle_is_refused_and_printed() {
+        let mut spec = NodeSpec::standard(Duration::from_secs(60));
         spec.daemons.get_mut(&Daemon::Cluster).unwrap().requires.push(Daemon::Api);
         let error = spec.check().unwrap_err();
         assert_eq!(error.to_string(), "daemons require each other in a circle: cluster → api → cluster");
     }
 
     #[test]
-    fn row_72_an_edge_out_of_the_node_is_refused() {
-        let mut spec = Spec::standard(Duration::from_secs(60));
+    fn row_72_unknown_dependency_is_refused() {
+        let mut spec = NodeSpec::standard(Duration::from_secs(60));
         spec.daemons.remove(&Daemon::Cluster);
         assert!(matches!(spec.check(), Err(SpecError::Unknown(_, Daemon::Cluster))));
     }

@@ -1,13 +1,13 @@
 //! Takes over processes, sockets and settings from an earlier supervisor that died or was replaced, and ends leftover processes.
 
 pub mod adopt;
+pub mod idle_supervisor;
 pub mod last_config;
-pub mod ledger;
 pub mod marker;
 pub mod orphans;
 pub mod overrides;
 pub mod predecessor;
+pub mod process_registry;
 pub mod reap;
 pub mod reexec;
-pub mod resident;
 pub mod stray_processes;

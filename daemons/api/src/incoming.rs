@@ -1,56 +1,56 @@
 //! Dispatches the items that workers send to the api over their links.
 
-use wk_backends::datasource::pull::Pulls;
-use wk_backends::hooks::Hooks;
-use wk_backends::webhook::notices::Notices;
-use wk_business::node::answers::Answers;
-use wk_business::node::waiting_events::Outcomes;
+use wk_backends::datasource::pull::PullHandler;
+use wk_backends::hooks::HookHandler;
+use wk_backends::webhook::notices::NoticeRouter;
+use wk_business::node::pending_events::PendingEvents;
+use wk_business::node::pending_sends::PendingSends;
 use wk_link::item::{ApiSendack, Body as _, EventDone};
 use wk_link::{Delivery, Handler, Kind, Peer, PeerEvent};
 
 /// Receiver of the items of all workers.
 #[derive(Debug)]
-pub struct Incoming {
+pub struct ItemDispatcher {
     /// Requests that wait for an answer of the channel workers.
-    pub answers: Answers,
+    pub pending_sends: PendingSends,
     /// Notices for the backend.
-    pub notices: Notices,
+    pub notices: NoticeRouter,
     /// Requests that wait for the outcome of an event.
-    pub outcomes: Outcomes,
+    pub pending_events: PendingEvents,
     /// The hook that is asked before a message is sent.
-    pub hooks: Hooks,
+    pub hooks: HookHandler,
     /// Reads rows of channels from the datasource.
-    pub pulls: Pulls,
+    pub pulls: PullHandler,
 }
 
-impl Handler for Incoming {
+impl Handler for ItemDispatcher {
     fn deliver(&self, peer: &Peer, items: Vec<Delivery>) {
         for item in items {
             if matches!(item.kind, Kind::Offline | Kind::Online) {
-                self.notices.take(peer, item);
+                self.notices.accept(peer, item);
                 continue;
             }
             if item.kind == Kind::Ask {
-                self.hooks.take(peer, &item);
+                self.hooks.accept(peer, &item);
                 continue;
             }
             if item.kind == Kind::Pull {
-                self.pulls.take(peer, &item);
+                self.pulls.accept(peer, &item);
                 continue;
             }
-            let taken = match item.kind {
-                Kind::Sendack => ApiSendack::decode(&item.body).map(|answer| self.answers.came(answer)).is_ok(),
-                Kind::EventDone => EventDone::decode(&item.body).map(|done| self.outcomes.done(&done)).is_ok(),
+            let is_handled = match item.kind {
+                Kind::Sendack => ApiSendack::decode(&item.body).map(|ack| self.pending_sends.complete(ack)).is_ok(),
+                Kind::EventDone => EventDone::decode(&item.body).map(|done| self.pending_events.complete(&done)).is_ok(),
                 _ => false,
             };
-            if !taken {
+            if !is_handled {
                 tracing::error!(sender = peer.name(), kind = ?item.kind, "item is not for an api");
             }
             peer.settle(item.position);
         }
     }
 
-    fn peer(&self, peer: &Peer, event: PeerEvent) {
+    fn on_peer_event(&self, peer: &Peer, event: PeerEvent) {
         tracing::debug!(peer = peer.name(), incarnation = peer.incarnation(), ?event, "worker link");
     }
 }

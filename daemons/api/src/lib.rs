@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`http`] | routes for programs: decode a request, make one call, encode the answer |
 //! | [`listen`] | ports and their connections |
-//! | [`proxy`], [`away`] | a node that only keeps a copy forwards requests to the serving node |
+//! | [`proxy`], [`follower`] | a follower forwards requests to the serving node |
 //! | [`incoming`] | items that workers send to the api |
 //! | `demo` | a chat for visitors, on a port of its own |
 //!
@@ -17,7 +17,7 @@
 //! | `wk-manager` | pages of operators, charts, alerts | both |
 //! | `wk-import` | imports the data of an original server | both |
 //!
-//! [`service`] starts and stops them all. On a node that does not serve, [`away`] runs instead.
+//! [`service`] starts and stops them all. On a follower, [`follower`] runs instead.
 //!
 //! Invariants
 //! - Rows are written through the worker that owns their key. Only an import bypasses this worker (`docs/links-and-moves.md` §7). Reads go directly
@@ -28,8 +28,8 @@
 //!
 //! Deliberately absent: caches of rows (the owners have them) and a queue of webhooks (the journal is the queue).
 
-pub mod away;
 mod demo;
+pub mod follower;
 pub mod http;
 pub mod incoming;
 pub mod limits;

@@ -1,33 +1,33 @@
-//! Forwards requests from a node that only keeps a copy of the data to the node that serves (`docs/cluster.md` §14).
+//! Forwards requests from a follower to the serving node (`docs/cluster.md` §14).
 //!
-//! [`Proxy`] sends the requests. [`Inlet`] receives them on the serving node, through the socket that its api has for other nodes. A
+//! [`Proxy`] sends the requests. [`ProxyServer`] receives them on the serving node, through the socket that its api has for other nodes. A
 //! connection begins with [`PREFACE`] and the number of a [`Port`]. The serving node answers with the preface when it accepts requests for
 //! that port. No request is sent before this answer, so if it is missing, no request was carried out. After it, the connection uses HTTP/1.1, and
 //! each request carries the address of its client.
 //!
-//! Deliberately absent: any check of the request's content, except for whether it may be sent twice ([`again`]).
+//! Deliberately absent: any check of the request's content, except for whether it may be sent twice ([`retry`]).
 
-mod again;
 mod client;
 mod headers;
-mod inlet;
-mod line;
-mod upload;
+mod replay_body;
+mod retry;
+mod server;
+mod upstream;
 
-#[cfg(test)]
-pub(crate) use again::REPEATABLE;
 pub use client::Proxy;
-pub(crate) use headers::NODE;
-pub use inlet::{Inlet, Number};
+pub(crate) use headers::NODE_ID_HEADER;
+#[cfg(test)]
+pub(crate) use retry::IDEMPOTENT_PATHS;
+pub use server::{ClientMsgNo, ProxyServer};
 
-use crate::limits::CLIENT_ANSWER_MAX;
+use crate::limits::CLIENT_RESPONSE_TIMEOUT;
 
 use crate::listen::Timeouts;
 
 /// First bytes of a connection, in both directions.
 const PREFACE: [u8; 8] = *b"wk-http1";
 
-/// A port whose requests are passed on. The numbers are sent to the other node.
+/// A port whose requests are forwarded. The numbers are sent to the other node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Port {
@@ -68,7 +68,7 @@ impl Port {
     #[must_use]
     pub fn timeouts(self, config: &wk_config::Config) -> Timeouts {
         match self {
-            Self::Clients => Timeouts { idle: config.clients.idle_timeout, answer: Some(CLIENT_ANSWER_MAX) },
+            Self::Clients => Timeouts { idle: config.clients.idle_timeout, response: Some(CLIENT_RESPONSE_TIMEOUT) },
             _ => Timeouts::default(),
         }
     }

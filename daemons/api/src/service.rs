@@ -1,4 +1,4 @@
-//! Creates the parts of the daemon, and defines the order of start, drain and stop.
+//! Creates the components of the daemon, and defines the order of start, drain and stop.
 //!
 //! Start: descriptors → link socket, links, ids, cluster stream → (activated) alerts → cluster answers → webhook cursors → manager port → ready →
 //! (admitted) business port, webhooks. Stop: new requests are refused → listeners accept no more connections → requests in flight end → webhooks stop
@@ -13,55 +13,55 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
-use wk_backends::datasource::{Datasource, pull};
+use wk_backends::datasource::{SystemAccountSync, pull};
 use wk_backends::endpoints::EndpointService;
-use wk_backends::hooks::{self, Back, Desk};
+use wk_backends::hooks::{self, HookDispatcher, Responder};
 use wk_backends::webhook::endpoint::Endpoint;
-use wk_backends::webhook::notices::{self, Me, Queues};
-use wk_backends::webhook::{self, Prepared};
+use wk_backends::webhook::notices::{self, NoticeQueues, ProcessIdentity};
+use wk_backends::webhook::{self, PreparedWebhooks};
 use wk_business::config::Config;
-use wk_business::conversations::Turns;
+use wk_business::conversations::ReadPermits;
 use wk_business::erasures::Erasures;
 use wk_business::events::idle::end_idle_streams;
-use wk_business::fault::Bug;
+use wk_business::fault_injection::InjectedBug;
 use wk_business::metrics::{ApiMetrics, EndpointMetrics};
-use wk_business::node::answers::Answers;
-use wk_business::node::monitor::Neighbours;
+use wk_business::node::monitor::LiveMonitor;
 use wk_business::node::owners::Owners;
-use wk_business::node::waiting_events::Outcomes;
+use wk_business::node::pending_events::PendingEvents;
+use wk_business::node::pending_sends::PendingSends;
 use wk_business::node::{LiveNode, Node};
-use wk_business::operators::SignIn;
-use wk_business::operators::access::Access;
+use wk_business::operators::Authenticator;
+use wk_business::operators::access_service::AccessService;
 use wk_business::plugins::PluginHost;
-use wk_business::threads::Threads;
-use wk_import::{Imports, Shown};
-use wk_journal::Followers;
-use wk_lifecycle::{Context, Exit, Failure, InFlight, Kept, OrExit as _, Spec};
+use wk_business::thread_pool::ThreadPool;
+use wk_import::{ConversationReader, ImportService};
+use wk_journal::Consumers;
+use wk_lifecycle::{Context, DaemonSpec, Exit, Failure, InFlight, OrExit as _, ReplicatedFiles};
+use wk_link::hook_responses::HookResponder;
 use wk_link::ring::Window;
-use wk_link::verdicts::Verdicts;
 use wk_link::{LinkHooks, LinkServer, LinkSet, LinkSetConfig, Quarantine};
 use wk_manager::alerts::{Alerts, Source};
+use wk_manager::history::{History, Recorder};
+use wk_manager::pages::action_text;
 use wk_manager::pages::control::Control;
-use wk_manager::pages::sentences;
-use wk_manager::past::{Past, Recorder};
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::backoff::Backoff;
-use wk_rpc::{ClusterData, IdSide, IdSupply};
+use wk_rpc::{ClusterDataClient, IdAllocator, IdSource};
 use wk_types::{Daemon, Pool};
 
 use crate::demo::{self, Demo};
-use crate::http::inside::Inside;
-use crate::http::routes::before::Bounds;
+use crate::http::internal_api::InternalApi;
+use crate::http::routes::layers::RequestLimits;
 use crate::http::routes::{self, Api, Shared};
-use crate::http::status::Gate;
-use crate::incoming::Incoming;
+use crate::http::status::AdmissionGate;
+use crate::incoming::ItemDispatcher;
 use crate::limits::{LINK_CLOSE_TIMEOUT, LINK_RING_BYTES, LINK_RING_ITEMS};
 use crate::listen;
-use crate::proxy::{self, Inlet};
+use crate::proxy::{self, ProxyServer};
 
 mod port;
 
-use port::{Port, Public};
+use port::{PublicListener, RunningPort};
 
 /// Health name of the business port.
 const HTTP: &str = "wk.api.http";
@@ -75,7 +75,7 @@ pub(crate) const TLS: &str = "wk.api.tls";
 const WEBHOOK: &str = "wk.api.webhook";
 
 /// Name and health components of this program.
-pub const SPEC: Spec = Spec { daemon: Daemon::Api, components: &[HTTP, IMPORT, MANAGER, TLS, WEBHOOK] };
+pub const SPEC: DaemonSpec = DaemonSpec { daemon: Daemon::Api, components: &[HTTP, IMPORT, MANAGER, TLS, WEBHOOK] };
 
 /// Runs the daemon until it has drained.
 ///
@@ -83,97 +83,115 @@ pub const SPEC: Spec = Spec { daemon: Daemon::Api, components: &[HTTP, IMPORT, M
 /// [`Failure`] with the exit code.
 pub async fn run(context: Context, metrics: ApiMetrics) -> Result<(), Failure> {
     let shutdown = context.shutdown_token();
-    let parts = Parts::new(&context, metrics)?;
+    let components = Components::new(&context, metrics)?;
     // Workers connect as soon as this process appears in the node table.
-    let operators = (parts.api.webhooks.clone(), Access(parts.api.sign_in.clone()), parts.alerts.clone(), parts.imports.clone());
-    let link_server = serve_links(&context, (parts.incoming.clone(), &parts.inlet), parts.inside.clone(), operators);
-    let mut running = Running::default();
+    let admin_services = (
+        components.api.webhooks.clone(),
+        AccessService(components.api.sign_in.clone()),
+        components.alerts.clone(),
+        components.imports.clone(),
+    );
+    let link_task =
+        serve_links(&context, (components.link_server.clone(), &components.proxy_server), components.internal_api.clone(), admin_services);
+    let mut running = RunningTasks::default();
     // Start the hook before the cluster is available, because messages wait for it, and it does not need the cluster.
-    if let Some(desk) = parts.desk.lock().take() {
-        running.notices_tasks.spawn(desk.run(running.notices_stop.clone()));
+    if let Some(hook_worker) = components.hook_worker.lock().take() {
+        running.notices_tasks.spawn(hook_worker.run(running.notices_stop.clone()));
     }
-    // Cancel-safe: parts that were started before the shutdown are stopped below.
+    // Cancel-safe: components that were started before the shutdown are stopped below.
     let started = tokio::select! {
-        started = start(&context, &parts, &mut running) => started,
+        started = start(&context, &components, &mut running) => started,
         () = shutdown.cancelled() => Ok(()),
     };
     if started.is_ok() {
-        serve(&context, &parts, &mut running).await?;
+        serve(&context, &components, &mut running).await?;
     }
-    stop(&parts, running).await;
-    link_server.abort();
+    stop(&components, running).await;
+    link_task.abort();
     started
 }
 
-/// Files that another node needs when it takes over: operators, their actions, erasures, an import, charts.
-pub(crate) fn kept(context: &Context) -> Kept {
+/// Files that another node needs after a failover: operators, their actions, erasures, an import, charts.
+pub(crate) fn replicated_files(context: &Context) -> ReplicatedFiles {
     let (folder, node) = (context.config().data_path().join("api"), context.config().cluster.node_id);
-    Kept { daemon: Daemon::Api, folder, node, growing: &["ledger", "ledger.1", "import/prints"], charts: "past", exactly: false }
+    ReplicatedFiles {
+        daemon: Daemon::Api,
+        folder,
+        node,
+        append_only: &["ledger", "ledger.1", "import/prints"],
+        charts_file: "past",
+        delete_extraneous: false,
+    }
 }
 
-/// Parts that live as long as the process.
-struct Parts {
+/// Components that live as long as the process.
+struct Components {
     config: Arc<Config>,
     metrics: ApiMetrics,
-    gate: Gate,
-    bounds: Bounds,
-    data: ClusterData,
+    gate: AdmissionGate,
+    request_limits: RequestLimits,
+    cluster: ClusterDataClient,
     /// Links from the workers to the api.
-    incoming: LinkServer,
+    link_server: LinkServer,
     api: Api,
     /// The business API.
-    business: Router,
+    business_router: Router,
     /// The port for clients. `None`: it is off.
-    clients: Option<Router>,
+    client_router: Option<Router>,
     /// The business API for other processes of the node.
-    inside: Inside,
+    internal_api: InternalApi,
     /// Receives requests for all ports that other nodes forward.
-    inlet: Inlet,
+    proxy_server: ProxyServer,
     /// Imports of data from an old server.
-    imports: Imports,
+    imports: ImportService,
     /// Sends alerts to operators.
     alerts: Alerts,
     /// Sends the requests to the hook. Taken when it is started.
-    desk: Mutex<Option<Desk>>,
+    hook_worker: Mutex<Option<HookDispatcher>>,
     /// Reads rows of channels from the datasource. Taken when it is started.
-    pulls: Mutex<Option<pull::PullWorker>>,
+    pull_worker: Mutex<Option<pull::PullWorker>>,
     /// Queues of notices for the backend. Taken when they are started.
-    queues: Mutex<Queues>,
+    notice_queues: Mutex<NoticeQueues>,
     /// Listeners that are served once the node admits traffic.
-    public: Vec<Public>,
-    manager: Option<TcpListener>,
+    public_listeners: Vec<PublicListener>,
+    manager_listener: Option<TcpListener>,
     /// Stops the links, the lease of message ids, and other background tasks. Cancelled last.
-    edges: CancellationToken,
+    background_stop: CancellationToken,
     tasks: TaskTracker,
 }
 
-impl Parts {
+impl Components {
     fn new(context: &Context, metrics: ApiMetrics) -> Result<Self, Failure> {
         let config = Arc::new(Config::new(context.config()).or_exit(Exit::BadConfig)?);
-        let (public, manager) = (port::public(context)?, context.listener("manager").map(TcpListener::from));
-        let edges = CancellationToken::new();
+        let (public_listeners, manager_listener) =
+            (port::take_public_listeners(context)?, context.take_listener("manager").map(TcpListener::from));
+        let background_stop = CancellationToken::new();
         let tasks = TaskTracker::new();
         let table = context.table();
-        let data = context.cluster();
-        let gate = Gate::default();
-        let bounds = Bounds::default();
-        let answers = Answers::default();
-        let verdicts = Verdicts::default();
-        let links = open_links(context, &verdicts, &tasks, &edges);
-        let outcomes = Outcomes::new(context.incarnation());
-        let (notices, queues) = notices::open(&config.webhook);
-        let back = Back { links: links.clone(), verdicts };
-        let (hooks, desk) = hooks::open(&context.config().hooks.before_send, back.clone(), &metrics).or_exit(Exit::BadConfig)?;
-        let (pulls, line) = pull::open(&context.config().datasource, back, metrics.datasource_last.clone()).or_exit(Exit::BadConfig)?;
-        let incoming = Incoming { answers: answers.clone(), outcomes: outcomes.clone(), notices, hooks, pulls };
-        let incoming = LinkServer::new(context.instance(), context.incarnation(), Arc::new(incoming));
-        report_in_flight(context, links.clone(), incoming.clone(), bounds.clone(), &metrics);
-        let (owners, ids) = (Owners::new(table.clone(), metrics.owner_retries.clone()), open_ids(context, &data, &tasks, &edges));
-        let (me, registry, failures) = (context.instance(), context.metrics().clone(), metrics.gather_failures.clone());
-        let monitor = Arc::new(Neighbours { data: data.clone(), owners: owners.clone(), me, registry, failures });
-        let node: Arc<dyn Node> = Arc::new(LiveNode { data: data.clone(), owners, ids, links, answers, outcomes });
+        let cluster = context.cluster();
+        let gate = AdmissionGate::default();
+        let request_limits = RequestLimits::default();
+        let pending_sends = PendingSends::default();
+        let verdicts = HookResponder::default();
+        let links = open_links(context, &verdicts, &tasks, &background_stop);
+        let pending_events = PendingEvents::new(context.incarnation());
+        let (notices, notice_queues) = notices::open(&config.webhook);
+        let reply_link = Responder { links: links.clone(), verdicts };
+        let (hooks, hook_worker) =
+            hooks::open(&context.config().hooks.before_send, reply_link.clone(), &metrics).or_exit(Exit::BadConfig)?;
+        let (pulls, pull_worker) =
+            pull::open(&context.config().datasource, reply_link, metrics.datasource_last_response.clone()).or_exit(Exit::BadConfig)?;
+        let inbound =
+            ItemDispatcher { pending_sends: pending_sends.clone(), pending_events: pending_events.clone(), notices, hooks, pulls };
+        let inbound = LinkServer::new(context.instance(), context.incarnation(), Arc::new(inbound));
+        report_in_flight(context, links.clone(), inbound.clone(), request_limits.clone(), &metrics);
+        let (owners, ids) =
+            (Owners::new(table.clone(), metrics.owner_retries.clone()), open_ids(context, &cluster, &tasks, &background_stop));
+        let (instance, registry, failures) = (context.instance(), context.metrics().clone(), metrics.gather_failures.clone());
+        let monitor = Arc::new(LiveMonitor { data: cluster.clone(), owners: owners.clone(), local_name: instance, registry, failures });
+        let node: Arc<dyn Node> = Arc::new(LiveNode { data: cluster.clone(), owners, ids, links, pending_sends, pending_events });
         let api = Api::from(Shared {
-            pulls: line.as_ref().map(|line| line.for_readers(Arc::clone(&node))),
+            reader_pulls: pull_worker.as_ref().map(|pull_worker| pull_worker.for_readers(Arc::clone(&node))),
             node,
             monitor,
             config: Arc::clone(&config),
@@ -181,130 +199,144 @@ impl Parts {
             table,
             metrics: metrics.clone(),
             registry: context.metrics().clone(),
-            me: context.instance(),
-            bounds: bounds.clone(),
-            threads: Threads::of_machine()?,
-            turns: Turns::new(metrics.conversations_cut.clone()),
+            instance: context.instance(),
+            request_limits: request_limits.clone(),
+            threads: ThreadPool::for_requests()?,
+            read_permits: ReadPermits::new(metrics.conversations_truncated.clone()),
             plugins: PluginHost::new(context.table()),
             webhooks: EndpointService::default(),
-            sign_in: Arc::new(SignIn::open(context.config(), sentences::in_english)),
-            past: Past::default(),
-            erasures: Erasures::of(&context.config().data_path()),
+            sign_in: Arc::new(Authenticator::open(context.config(), action_text::in_english)),
+            history: History::default(),
+            erasures: Erasures::open(&context.config().data_path()),
         });
-        let business = routes::business(api.clone());
-        let threads = context.config().clients_addr().map(|_| Threads::of_clients()).transpose()?;
-        let clients = threads.map(|threads| routes::clients::router(&api, threads));
-        let (inside, imports) = (Inside::new(business.clone()), open_imports(context, &api, &data));
-        let (inlet, alerts) = (Inlet::new(gate.clone()), Alerts::new(&config, &context.config().data_path()));
+        let business_router = routes::business_router(api.clone());
+        let threads = context.config().clients_addr().map(|_| ThreadPool::for_clients()).transpose()?;
+        let client_router = threads.map(|threads| routes::clients::router(&api, threads));
+        let (internal_api, imports) = (InternalApi::new(business_router.clone()), open_imports(context, &api, &cluster));
+        let (proxy_server, alerts) = (ProxyServer::new(gate.clone()), Alerts::new(&config, &context.config().data_path()));
         Ok(Self {
             config,
             metrics,
             gate,
-            bounds,
-            data,
-            incoming,
+            request_limits,
+            cluster,
+            link_server: inbound,
             api,
-            business,
-            clients,
-            inside,
-            inlet,
+            business_router,
+            client_router,
+            internal_api,
+            proxy_server,
             imports,
             alerts,
-            desk: Mutex::new(desk),
-            pulls: Mutex::new(line),
-            queues: Mutex::new(queues),
-            public,
-            manager,
-            edges,
+            hook_worker: Mutex::new(hook_worker),
+            pull_worker: Mutex::new(pull_worker),
+            notice_queues: Mutex::new(notice_queues),
+            public_listeners,
+            manager_listener,
+            background_stop,
             tasks,
         })
     }
 }
 
 /// Tells the supervisor on request how much work is unfinished, so that it can wait for it.
-fn report_in_flight(context: &Context, links: LinkSet, incoming: LinkServer, bounds: Bounds, metrics: &ApiMetrics) {
+fn report_in_flight(context: &Context, links: LinkSet, link_server: LinkServer, request_limits: RequestLimits, metrics: &ApiMetrics) {
     let pending = metrics.webhook_pending.clone();
     context.set_in_flight_source(move || InFlight {
-        unsettled: links.unsettled() + incoming.unsettled() + u64::try_from(bounds.requests()).unwrap_or(0),
+        unsettled: links.unsettled() + link_server.unsettled() + u64::try_from(request_limits.in_flight()).unwrap_or(0),
         pending_webhooks: u64::try_from(pending.get()).unwrap_or(0),
         ..InFlight::default()
     });
 }
 
 /// Message ids of the api, whose lease is renewed until the links end.
-fn open_ids(context: &Context, data: &ClusterData, tasks: &TaskTracker, edges: &CancellationToken) -> IdSupply {
-    let ids = IdSupply::new(context.incarnation(), IdSide::Api);
-    let leased = ids.clone();
-    let data = data.clone();
-    let edges = edges.clone();
-    tasks.spawn(async move { edges.run_until_cancelled(leased.keep_leased(&data, |_| {})).await });
+fn open_ids(context: &Context, cluster: &ClusterDataClient, tasks: &TaskTracker, background_stop: &CancellationToken) -> IdAllocator {
+    let ids = IdAllocator::new(context.incarnation(), IdSource::Api);
+    let supply = ids.clone();
+    let cluster = cluster.clone();
+    let background_stop = background_stop.clone();
+    tasks.spawn(async move { background_stop.run_until_cancelled(supply.run_lease_renewal(&cluster, |_| {})).await });
     ids
 }
 
 /// Creates the parts for imports from another server.
-fn open_imports(context: &Context, api: &Api, data: &ClusterData) -> Imports {
-    let shown = Shown { node: Arc::clone(&api.node), turns: api.turns.clone(), most: api.config.conversations_max };
+fn open_imports(context: &Context, api: &Api, cluster: &ClusterDataClient) -> ImportService {
+    let visibility = ConversationReader {
+        node: Arc::clone(&api.node),
+        permits: api.read_permits.clone(),
+        conversations_max: api.config.conversations_max,
+    };
     let owners = Owners::new(api.table.clone(), api.metrics.owner_retries.clone());
-    let me = api.config.node;
+    let node_id = api.config.node;
     let retention = context.config().retention.clone();
     let threads = api.threads.clone();
-    let advice = context.config().api_is_local();
-    context.component(IMPORT).serving();
-    let told = context.clone();
-    let notice = Arc::new(move |text| told.set_notice(IMPORT, true, text));
-    let parts = wk_import::ImportParts { data: data.clone(), owners, shown, me, advice, retention, threads, notice };
-    Imports::new(parts, &context.config().data_path())
+    let is_api_local = context.config().local_api_warning();
+    context.component(IMPORT).set_serving();
+    let notice_context = context.clone();
+    let set_notice = Arc::new(move |text| notice_context.set_component_status(IMPORT, true, text));
+    let parts = wk_import::ImportDeps {
+        cluster: cluster.clone(),
+        owners,
+        conversation_reader: visibility,
+        node_id,
+        advice: is_api_local,
+        retention,
+        pool: threads,
+        set_notice,
+    };
+    ImportService::new(parts, &context.config().data_path())
 }
 
 /// Links to the channel workers.
-fn open_links(context: &Context, verdicts: &Verdicts, tasks: &TaskTracker, edges: &CancellationToken) -> LinkSet {
+fn open_links(context: &Context, hook_responder: &HookResponder, tasks: &TaskTracker, background_stop: &CancellationToken) -> LinkSet {
     let mut links = LinkSetConfig::new(Daemon::Worker(Pool::Channel), context.instance(), context.incarnation());
-    (links.ring_items, links.ring_bytes) = (LINK_RING_ITEMS, LINK_RING_BYTES);
+    (links.ring_items_max, links.ring_bytes_max) = (LINK_RING_ITEMS, LINK_RING_BYTES);
     links.window = Window::new(context.config().links.batches, context.config().links.batch_items);
-    let (received, given_up) = (verdicts.clone(), verdicts.clone());
-    let poisoned = move |p: wk_link::sender::Poisoned| {
-        tracing::error!(slot = p.slot, kind = ?p.kind, bytes = p.body.len(), "message was given up");
-        given_up.done(&[p.token]);
+    let (on_done, on_poison) = (hook_responder.clone(), hook_responder.clone());
+    let handle_poison = move |item: wk_link::sender::PoisonedItem| {
+        tracing::error!(slot = item.slot, kind = ?item.kind, bytes = item.body.len(), "message was given up");
+        on_poison.on_done(&[item.token]);
     };
     let quarantine = Quarantine::new(&context.config().data_path(), context.instance());
     let hooks = LinkHooks {
         preamble: None,
-        on_done: Arc::new(move |tokens| received.done(tokens)),
+        on_done: Arc::new(move |tokens| on_done.on_done(tokens)),
         on_lost: None,
         quarantine: Some(quarantine),
-        on_poison: Arc::new(poisoned),
+        on_poison: Arc::new(handle_poison),
     };
-    LinkSet::start(links, context.table(), hooks, tasks, edges.clone())
+    LinkSet::start(links, context.table(), hooks, tasks, background_stop.clone())
 }
 
 /// Serves the socket on which the other processes of the node reach the api.
 fn serve_links(
     context: &Context,
-    (server, inlet): (LinkServer, &Inlet),
-    inside: Inside,
-    (operators, access, alerts, imports): (EndpointService, Access, Alerts, Imports),
+    (server, proxy_server): (LinkServer, &ProxyServer),
+    internal_api: InternalApi,
+    (admin_services, access_service, alerts, import_service): (EndpointService, AccessService, Alerts, ImportService),
 ) -> JoinHandle<()> {
-    let (context, beside) = (context.clone(), [server.beside(), inlet.beside()]);
-    let files = kept(&context);
+    let (context, socket_handlers) = (context.clone(), [server.raw_handler(), proxy_server.socket_handler()]);
+    let files = replicated_files(&context);
     tokio::spawn(async move {
-        let operators = operators.into_service(access.0.ledger.clone());
-        let routes = Routes::new(inside.into_service()).add_service(operators);
-        let routes = routes.add_service(access.into_service()).add_service(alerts.into_service()).add_service(imports.into_service());
+        let admin_services = admin_services.into_service(access_service.0.audit_log.clone());
+        let routes = Routes::new(internal_api.into_service()).add_service(admin_services);
+        let routes =
+            routes.add_service(access_service.into_service()).add_service(alerts.into_service()).add_service(import_service.into_service());
         let routes = routes.add_service(files.into_service());
-        if let Err(err) = context.serve_link_beside(routes, beside, std::future::pending()).await {
+        if let Err(err) = context.serve_link_with(routes, socket_handlers, std::future::pending()).await {
             tracing::error!(%err, "link socket failed");
         }
     })
 }
 
-/// Parts that were started and have to be stopped.
+/// Tasks that were started and have to be stopped.
 #[derive(Default)]
-struct Running {
-    ports: Vec<Port>,
+struct RunningTasks {
+    ports: Vec<RunningPort>,
     /// The chat demo, once its port is open.
     demo: Option<Demo>,
     /// Prepared at the start, started at admission.
-    webhooks: Option<Prepared>,
+    webhooks: Option<PreparedWebhooks>,
     webhooks_stop: CancellationToken,
     webhooks_tasks: TaskTracker,
     /// Stops the notices for backends. Cancelled after the workers have drained.
@@ -312,88 +344,109 @@ struct Running {
     notices_tasks: TaskTracker,
 }
 
-async fn start(context: &Context, parts: &Parts, running: &mut Running) -> Result<(), Failure> {
+async fn start(context: &Context, components: &Components, running: &mut RunningTasks) -> Result<(), Failure> {
     context.activated().await;
     // Start alerts first: a cluster that does not answer is worth an alert.
-    if parts.alerts.is_on() {
-        let source = Source::Serving(Box::new(parts.api.pages(context.runtime_dir())));
-        let watching = Box::pin(parts.alerts.clone().run(source, parts.metrics.alert_failures.clone()));
-        let (threads, edges) = (parts.api.threads.clone(), parts.edges.clone());
-        parts.tasks.spawn(async move { edges.run_until_cancelled(threads.run(watching)).await });
+    if components.alerts.is_enabled() {
+        let source = Source::Serving(Box::new(components.api.pages(context.runtime_dir())));
+        let alerts_task = Box::pin(components.alerts.clone().run(source, components.metrics.alert_failures.clone()));
+        let (threads, background_stop) = (components.api.threads.clone(), components.background_stop.clone());
+        components.tasks.spawn(async move { background_stop.run_until_cancelled(threads.run(alerts_task)).await });
     }
-    cluster_answers(&parts.data).await;
-    let erasing = parts.api.erasures.clone();
-    let threads = parts.api.threads.clone();
-    let edges = parts.edges.clone();
-    let erasing = Box::pin(erasing.run(parts.api.erasing()));
-    parts.tasks.spawn(async move { edges.run_until_cancelled(threads.run(erasing)).await });
-    let (idle, edges) = (end_idle_streams(Arc::clone(&parts.api.node), context.config().channel.stream_timeout), parts.edges.clone());
-    parts.tasks.spawn(async move { edges.run_until_cancelled(idle).await });
-    let webhook = &parts.config.webhook;
-    let endpoints = webhook.endpoints.iter().map(|endpoint| Endpoint::open(endpoint, &parts.metrics));
+    wait_for_cluster(&components.cluster).await;
+    let erasures_task = components.api.erasures.clone();
+    let threads = components.api.threads.clone();
+    let background_stop = components.background_stop.clone();
+    let erasures_task = Box::pin(erasures_task.run(components.api.erasure_context()));
+    components.tasks.spawn(async move { background_stop.run_until_cancelled(threads.run(erasures_task)).await });
+    let (idle_streams_task, background_stop) =
+        (end_idle_streams(Arc::clone(&components.api.node), context.config().channel.stream_timeout), components.background_stop.clone());
+    components.tasks.spawn(async move { background_stop.run_until_cancelled(idle_streams_task).await });
+    let webhook = &components.config.webhook;
+    let endpoints = webhook.endpoints.iter().map(|endpoint| Endpoint::open(endpoint, &components.metrics));
     let endpoints: Vec<_> = endpoints.collect::<Result<_, _>>().or_exit(Exit::BadConfig)?;
-    if let Some(url) = &parts.config.datasource {
+    if let Some(url) = &components.config.datasource {
         let (datasource, stop) = (
-            Datasource::new(url, Arc::clone(&parts.api.node), parts.metrics.datasource_away.clone()).or_exit(Exit::BadConfig)?,
+            SystemAccountSync::new(url, Arc::clone(&components.api.node), components.metrics.datasource_down.clone())
+                .or_exit(Exit::BadConfig)?,
             running.notices_stop.clone(),
         );
-        running.notices_tasks.spawn(async move { stop.run_until_cancelled(datasource.follow()).await });
+        running.notices_tasks.spawn(async move { stop.run_until_cancelled(datasource.run()).await });
     }
-    if let Some(line) = parts.pulls.lock().take() {
-        let (node, stop) = (Arc::clone(&parts.api.node), running.notices_stop.clone());
-        running.notices_tasks.spawn(async move { stop.run_until_cancelled(line.run(node)).await });
+    if let Some(pull_worker) = components.pull_worker.lock().take() {
+        let (node, stop) = (Arc::clone(&components.api.node), running.notices_stop.clone());
+        running.notices_tasks.spawn(async move { stop.run_until_cancelled(pull_worker.run(node)).await });
     }
-    let me = Me { node: parts.config.node, incarnation: context.incarnation() };
-    running.webhooks = Some(prepare_webhooks(context, parts, running, &endpoints, me).await);
-    let mut queues = std::mem::take(&mut *parts.queues.lock());
-    queues.bug = Bug::wanted(context.config());
-    queues.start(&endpoints, (&parts.data, me), webhook, &parts.metrics, (&running.notices_tasks, &running.notices_stop));
-    context.component(WEBHOOK).serving();
-    if let Some(listener) = &parts.manager {
-        let manager = routes::manager(parts.api.clone(), context.runtime_dir());
-        parts.inlet.open(proxy::Port::Manager, manager.clone());
-        running.ports.push(Port::serve(listen::Timeouts::default(), listener, None, manager, parts.metrics.connections.clone())?);
+    let identity = ProcessIdentity { node: components.config.node, incarnation: context.incarnation() };
+    running.webhooks = Some(prepare_webhooks(context, components, running, &endpoints, identity).await);
+    let mut notice_queues = std::mem::take(&mut *components.notice_queues.lock());
+    notice_queues.bug = InjectedBug::from_env(context.config());
+    notice_queues.start(
+        &endpoints,
+        (&components.cluster, identity),
+        webhook,
+        &components.metrics,
+        (&running.notices_tasks, &running.notices_stop),
+    );
+    context.component(WEBHOOK).set_serving();
+    if let Some(listener) = &components.manager_listener {
+        let router = routes::manager_router(components.api.clone(), context.runtime_dir());
+        components.proxy_server.set_router(proxy::Port::Manager, router.clone());
+        running.ports.push(RunningPort::serve(
+            listen::Timeouts::default(),
+            listener,
+            None,
+            router,
+            components.metrics.connections.clone(),
+        )?);
     }
-    if parts.manager.is_some() || parts.alerts.is_on() {
-        let Shared { past, monitor, table, .. } = Shared::clone(&parts.api);
+    if components.manager_listener.is_some() || components.alerts.is_enabled() {
+        let Shared { history, monitor, table, .. } = Shared::clone(&components.api);
         let (folder, control) = (context.config().data_path().join("api"), Control::new(context.runtime_dir()));
-        let written = parts.config.shown.written.clone();
-        let (recorder, edges) = (Recorder { past, folder, monitor, table, control, written }, parts.edges.clone());
-        parts.tasks.spawn(async move { edges.run_until_cancelled(recorder.run()).await });
+        let data_folders = components.config.monitoring.data_dirs.clone();
+        let (recorder, background_stop) =
+            (Recorder { history, folder, monitor, table, control, disk_folders: data_folders }, components.background_stop.clone());
+        components.tasks.spawn(async move { background_stop.run_until_cancelled(recorder.run()).await });
     }
-    context.component(MANAGER).serving();
-    context.component(HTTP).serving();
-    context.ready();
+    context.component(MANAGER).set_serving();
+    context.component(HTTP).set_serving();
+    context.set_ready();
     Ok(())
 }
 
 /// Waits until the cluster answers a lookup.
-async fn cluster_answers(data: &ClusterData) {
+async fn wait_for_cluster(cluster: &ClusterDataClient) {
     let mut backoff = Backoff::default();
     loop {
         let row = pb::RowKey { table: pb::Table::System.into(), id: "health".into(), sub: 0 };
         let query = pb::Query { of: Some(pb::query::Of::Row(row)) };
-        match data.lookup(vec![query]).await {
-            Ok(answers) if answers.iter().all(|answer| answer.error.is_none()) => return,
+        match cluster.lookup(vec![query]).await {
+            Ok(results) if results.iter().all(|result| result.error.is_none()) => return,
             Ok(_) => tracing::info!("cluster is not ready yet"),
             Err(err) => tracing::info!(%err, "cluster does not answer yet"),
         }
-        tokio::time::sleep(backoff.pause()).await;
+        tokio::time::sleep(backoff.next_delay()).await;
     }
 }
 
 /// Registers the webhooks. Retries while the cluster is busy.
-async fn prepare_webhooks(context: &Context, parts: &Parts, running: &Running, endpoints: &[Arc<Endpoint>], me: Me) -> Prepared {
+async fn prepare_webhooks(
+    context: &Context,
+    components: &Components,
+    running: &RunningTasks,
+    endpoints: &[Arc<Endpoint>],
+    identity: ProcessIdentity,
+) -> PreparedWebhooks {
     let names: Vec<&str> = endpoints.iter().map(|endpoint| endpoint.name()).collect();
-    let shared = webhook::Parts {
-        cluster: parts.data.clone(),
-        nodes: context.config().cluster.has_others().then(|| Owners::new(context.table(), parts.metrics.owner_retries.clone())),
-        followers: Followers::new(Arc::new(parts.data.clone()), &running.webhooks_tasks, &running.webhooks_stop),
-        config: parts.config.webhook.clone(),
-        metrics: parts.metrics.clone(),
+    let shared = webhook::WebhookContext {
+        cluster: components.cluster.clone(),
+        owners: context.config().cluster.is_multi_node().then(|| Owners::new(context.table(), components.metrics.owner_retries.clone())),
+        followers: Consumers::new(Arc::new(components.cluster.clone()), &running.webhooks_tasks, &running.webhooks_stop),
+        config: components.config.webhook.clone(),
+        metrics: components.metrics.clone(),
         gauges: Arc::new(EndpointMetrics::new(context.metrics(), &names)),
-        me,
-        failing: context.config().data_path().join("api").join("webhooks"),
+        identity,
+        health_file: context.config().data_path().join("api").join("webhooks"),
     };
     let mut backoff = Backoff::default();
     loop {
@@ -401,47 +454,47 @@ async fn prepare_webhooks(context: &Context, parts: &Parts, running: &Running, e
             Ok(webhooks) => return webhooks,
             Err(err) => tracing::warn!(%err, "webhook cursors are out of reach"),
         }
-        tokio::time::sleep(backoff.pause()).await;
+        tokio::time::sleep(backoff.next_delay()).await;
     }
 }
 
 /// Follows the supervisor's requests until the drain begins.
-async fn serve(context: &Context, parts: &Parts, running: &mut Running) -> Result<(), Failure> {
+async fn serve(context: &Context, components: &Components, running: &mut RunningTasks) -> Result<(), Failure> {
     let shutdown = context.shutdown_token();
     let (mut admit, mut quiesce) = (context.on_admit(), context.on_quiesce());
-    let mut demo_port = std::pin::pin!(demo::port::open(parts.config.demo.as_ref().map(|demo| demo.addr)));
+    let mut demo_port = std::pin::pin!(demo::port::open(components.config.demo.as_ref().map(|demo| demo.addr)));
     loop {
         // Cancel-safe: all branches only wait.
         tokio::select! {
             () = shutdown.cancelled() => return Ok(()),
             _ = quiesce.requested() => {
-                parts.gate.quiesce();
+                components.gate.quiesce();
                 quiesce.done();
             }
             listener = &mut demo_port, if running.demo.is_none() => {
-                let Some(config) = &parts.config.demo else { continue };
-                let data = context.config().data_path();
-                let demo = running.demo.insert(Demo::new(parts.api.clone(), config.clone(), &data, context.runtime_dir()));
+                let Some(config) = &components.config.demo else { continue };
+                let data_dir = context.config().data_path();
+                let demo = running.demo.insert(Demo::new(components.api.clone(), config.clone(), &data_dir, context.runtime_dir()));
                 demo.start();
                 let router = demo.clone().router();
-                parts.inlet.open(proxy::Port::Demo, router.clone());
-                running.ports.push(Port::serve(listen::Timeouts::default(), &listener, None, router, parts.metrics.connections.clone())?);
+                components.proxy_server.set_router(proxy::Port::Demo, router.clone());
+                running.ports.push(RunningPort::serve(listen::Timeouts::default(), &listener, None, router, components.metrics.connections.clone())?);
             }
             _ = admit.requested() => {
-                parts.gate.open();
+                components.gate.open();
                 if let Some(webhooks) = running.webhooks.take() {
                     let webhooks = webhooks.start(&running.webhooks_tasks, &running.webhooks_stop);
-                    parts.api.webhooks.ready(webhooks, Arc::new(parts.data.clone()));
+                    components.api.webhooks.init(webhooks, Arc::new(components.cluster.clone()));
                 }
-                let business = [proxy::Port::Http, proxy::Port::Https].map(|port| (port, &parts.business));
-                for (port, router) in business.into_iter().chain(parts.clients.iter().map(|clients| (proxy::Port::Clients, clients))) {
-                    if let Some((_, listener, secure)) = parts.public.iter().find(|(name, ..)| *name == port) {
-                        let connections = parts.metrics.connections.clone();
-                        running.ports.push(Port::serve(port.timeouts(context.config()), listener, secure.as_ref(), router.clone(), connections)?);
+                let business_ports = [proxy::Port::Http, proxy::Port::Https].map(|port| (port, &components.business_router));
+                for (port, router) in business_ports.into_iter().chain(components.client_router.iter().map(|client_router| (proxy::Port::Clients, client_router))) {
+                    if let Some((_, listener, tls_config)) = components.public_listeners.iter().find(|(name, ..)| *name == port) {
+                        let connections = components.metrics.connections.clone();
+                        running.ports.push(RunningPort::serve(port.timeouts(context.config()), listener, tls_config.as_ref(), router.clone(), connections)?);
                     }
-                    parts.inlet.open(port, router.clone());
+                    components.proxy_server.set_router(port, router.clone());
                 }
-                parts.imports.resume();
+                components.imports.resume();
                 admit.done();
                 tracing::info!("admitted");
             }
@@ -450,38 +503,38 @@ async fn serve(context: &Context, parts: &Parts, running: &mut Running) -> Resul
 }
 
 /// Stops accepting on all ports, and stops the webhooks. The next process continues at their cursors.
-async fn disarm(running: &mut Running) {
+async fn stop_accepting(running: &mut RunningTasks) {
     running.webhooks_stop.cancel();
     for port in &mut running.ports {
-        port.disarm().await;
+        port.stop_accepting().await;
     }
 }
 
 /// Drains the process, in the order that the module's documentation gives.
-async fn stop(parts: &Parts, mut running: Running) {
-    disarm(&mut running).await;
-    parts.imports.finish().await;
+async fn stop(components: &Components, mut running: RunningTasks) {
+    stop_accepting(&mut running).await;
+    components.imports.shutdown().await;
     // Every accepted client gets an answer. So wait for their first bytes before new requests are refused.
     for port in &mut running.ports {
-        port.ending.heard_all().await;
+        port.shutdown.wait_first_bytes().await;
     }
-    parts.gate.quiesce();
+    components.gate.quiesce();
     if let Some(demo) = running.demo {
-        demo.end().await;
+        demo.shutdown().await;
     }
     for port in running.ports {
         port.tasks.wait().await;
     }
-    parts.inlet.finish().await;
-    parts.inside.finish().await;
+    components.proxy_server.drain().await;
+    components.internal_api.drain().await;
     running.webhooks_tasks.close();
     running.webhooks_tasks.wait().await;
     running.notices_stop.cancel();
     running.notices_tasks.close();
     running.notices_tasks.wait().await;
-    tracing::debug!(requests = parts.bounds.requests(), "requests are finished");
-    parts.incoming.close(LINK_CLOSE_TIMEOUT).await;
-    parts.edges.cancel();
-    parts.tasks.close();
-    parts.tasks.wait().await;
+    tracing::debug!(requests = components.request_limits.in_flight(), "requests are finished");
+    components.link_server.close(LINK_CLOSE_TIMEOUT).await;
+    components.background_stop.cancel();
+    components.tasks.close();
+    components.tasks.wait().await;
 }

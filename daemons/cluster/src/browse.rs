@@ -1,29 +1,29 @@
 //! Searches and lists that read many rows, for operators and backends. They never delay messages.
 //!
 //! [`find()`] finds single messages of one channel, [`edited()`] lists edited messages, and [`search()`] filters the messages of all channels.
-//! [`channels()`] and [`rows()`] list the rows of a bucket, and [`Ages`] lists the newest rows of all buckets.
+//! [`list_channels()`] and [`list_rows()`] list the rows of a bucket, and [`AgeCache`] lists the newest rows of all buckets.
 
+mod age_cache;
+mod by_activity;
 mod by_age;
 mod by_id;
 mod claimed;
-mod current;
 mod edited;
 mod find;
-mod ids;
+mod id_lookup;
 mod list;
-mod listed;
-mod log;
-mod newest;
-mod numbers;
+mod message_log;
+mod msg_no_lookup;
+mod revalidate;
 mod search;
-mod sorted;
+mod sorted_scan;
 
-pub use current::current;
-pub use edited::edited;
-pub use find::{bytes, find, find_quickly};
-pub use list::{channels, rows};
-pub use listed::Ages;
-pub(crate) use log::{Log, decode, id_second};
-pub use newest::latest;
-pub(crate) use search::log_of;
-pub use search::search;
+pub use age_cache::AgeCache;
+pub use by_activity::list_by_activity;
+pub use edited::list_edited;
+pub use find::{channel_bytes, find_messages, try_find_quickly};
+pub use list::{list_channels, list_rows};
+pub(crate) use message_log::{MessageLog, decode_message, id_time_s};
+pub use revalidate::revalidate;
+pub(crate) use search::decode_channel;
+pub use search::search_messages;

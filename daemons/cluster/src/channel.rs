@@ -5,17 +5,17 @@
 
 pub mod cache;
 pub mod changes;
+pub mod channel_heads;
 pub mod command;
 pub mod cursors;
-pub mod gap;
-pub mod gone;
-pub mod heads;
-pub mod lasts;
-pub mod machine;
+pub mod last_seq_cache;
 pub mod read;
 pub mod remove;
+pub mod restore_gap;
 pub mod rows;
 pub mod senders;
-mod store;
+pub mod state_machine;
+pub mod tombstones;
+mod writer;
 
-pub use machine::ChannelMachine;
+pub use state_machine::ChannelMachine;

@@ -4,20 +4,20 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use wk_config::{Config as File, HostPort, ListenAddr, PeerNode, Secret};
+use wk_config::{Config as ConfigFile, HostPort, ListenAddr, PeerNode, Secret};
 use wk_proto::peer::v1::Addresses;
 use wk_raft::RaftOptions;
 use wk_store::limits::WRITE_BUFFERS_BYTES;
 use wk_types::NodeId;
 
-use crate::backup::Beside;
-use crate::limits::{RAISE_FEATURES_AFTER, SHARDS_MAX};
-use crate::retention::Settings;
+use crate::backup::ExtraFiles;
+use crate::limits::{FEATURE_RAISE_DELAY, SHARDS_MAX};
+use crate::retention::RetentionSettings;
 
 /// Largest automatic size of the block cache. Unit: bytes. Source: `docs/storage.md` §4.
 const CACHE_BYTES_MAX: u64 = 4 << 30;
 /// Size of the block cache when the size of the memory is unknown. Unit: bytes.
-const CACHE_BYTES_UNKNOWN: u64 = 256 << 20;
+const CACHE_BYTES_FALLBACK: u64 = 256 << 20;
 
 /// Settings of one node.
 #[derive(Debug, Clone)]
@@ -28,36 +28,36 @@ pub struct Config {
     /// Folder of the raft log.
     pub raft_folder: PathBuf,
     /// Files outside of the databases that belong to a backup.
-    pub beside: Beside,
+    pub backup_files: ExtraFiles,
     /// Number of shards. It must be the number with which the data were created.
     pub slot_groups: u16,
     /// Longest time between two flushes of the state.
-    pub flush_every: Duration,
+    pub flush_interval: Duration,
     /// Writes are refused when less disk space than this is free. Unit: bytes.
     pub disk_reserve_bytes: u64,
-    /// Loss of a part of the raft log that the operator accepts, see `wk_store::OpenError::Loss`. Empty: none.
+    /// Loss of a part of the raft log that the operator accepts, see `wk_store::OpenError::LogLoss`. Empty: none.
     pub accepted_loss: String,
     /// Block cache of the state database. Unit: bytes.
     pub cache_bytes: usize,
     /// Memory for rows of both databases that are not in files yet. Unit: bytes.
     pub write_buffer_bytes: usize,
     /// Number of `chan` rows that are kept in memory, for all groups together.
-    pub channel_rows: usize,
+    pub channel_cache_rows: usize,
     /// Limits for stored messages.
-    pub retention: Settings,
+    pub retention: RetentionSettings,
     /// Timers and threads of consensus.
     pub raft: RaftOptions,
     /// Connections to other nodes.
-    pub peers: Peers,
+    pub peers: PeerConfig,
     /// Delay after an upgrade before new features are enabled. Until then, the older release can still read the data.
-    pub raise_after: Duration,
+    pub feature_raise_delay: Duration,
     /// Test switch: delay of each synced write of the log.
     pub write_delay: Duration,
 }
 
 /// Addresses of other nodes, and the settings with which this node connects to them.
 #[derive(Debug, Clone, Default)]
-pub struct Peers {
+pub struct PeerConfig {
     /// `cluster.addr`.
     pub listen: ListenAddr,
     /// `cluster.serverAddr`.
@@ -67,45 +67,45 @@ pub struct Peers {
     /// `cluster.insecure`.
     pub insecure: bool,
     /// `cluster.initNodes`.
-    pub list: Vec<PeerNode>,
+    pub init_nodes: Vec<PeerNode>,
     /// `cluster.seed`.
     pub seeds: Vec<PeerNode>,
-    /// The configuration, for [`Peers::clients`]. `None`: the node is alone.
-    pub file: Option<Arc<File>>,
+    /// The configuration, for [`PeerConfig::client_addrs`]. `None`: the node is alone.
+    pub config_file: Option<Arc<ConfigFile>>,
 }
 
-impl Peers {
-    fn of(file: &File) -> Self {
-        let cluster = &file.cluster;
+impl PeerConfig {
+    fn from_file(config_file: &ConfigFile) -> Self {
+        let cluster = &config_file.cluster;
         Self {
             listen: cluster.addr,
             server_addr: cluster.server_addr.clone(),
             token: cluster.token.clone(),
             insecure: cluster.insecure,
-            list: cluster.init_nodes.clone(),
+            init_nodes: cluster.init_nodes.clone(),
             seeds: cluster.seed.clone(),
-            file: cluster.has_others().then(|| Arc::new(file.clone())),
+            config_file: cluster.is_multi_node().then(|| Arc::new(config_file.clone())),
         }
     }
 
     /// Returns the addresses at which clients reach this node, as `/route` reports them. They are looked up on every call, because the IP address of
     /// the machine may change.
     #[must_use]
-    pub fn clients(&self) -> Addresses {
-        let Some(file) = &self.file else { return Addresses::default() };
-        let [tcp, ws, wss, tls] = file.for_clients(wk_config::machine_ip());
-        Addresses { tcp, ws, wss, tls, intranet_tcp: file.intranet.tcp_addr.clone() }
+    pub fn client_addrs(&self) -> Addresses {
+        let Some(config_file) = &self.config_file else { return Addresses::default() };
+        let [tcp, ws, wss, tls] = config_file.advertised_addrs(wk_config::machine_ip());
+        Addresses { tcp, ws, wss, tls, intranet_tcp: config_file.intranet.tcp_addr.clone() }
     }
 
     /// Whether the operator wants several nodes. If not, and there are no other members, the port stays closed.
     #[must_use]
-    pub fn wanted(&self, node: NodeId) -> bool {
-        !self.token.is_empty() || self.others(node).next().is_some()
+    pub fn is_multi_node(&self, node: NodeId) -> bool {
+        !self.token.is_empty() || self.other_nodes(node).next().is_some()
     }
 
     /// All nodes in the configuration except `node`.
-    pub fn others(&self, node: NodeId) -> impl Iterator<Item = &PeerNode> {
-        self.seeds.iter().chain(&self.list).filter(move |other| other.id != node.0)
+    pub fn other_nodes(&self, node: NodeId) -> impl Iterator<Item = &PeerNode> {
+        self.seeds.iter().chain(&self.init_nodes).filter(move |other| other.id != node.0)
     }
 }
 
@@ -121,34 +121,36 @@ pub struct ConfigError {
 
 impl Config {
     /// Takes the settings from a configuration file.
-    pub fn from_file(file: &File) -> Self {
+    pub fn from_file(file: &ConfigFile) -> Self {
         let raft = RaftOptions {
-            heartbeat: file.raft.heartbeat,
-            election_min: file.raft.election_min,
-            election_max: file.raft.election_max,
+            heartbeat_interval: file.raft.heartbeat,
+            election_timeout_min: file.raft.election_min,
+            election_timeout_max: file.raft.election_max,
             log_budget_bytes: file.raft.log_budget.0,
-            threads: file.group_threads(std::thread::available_parallelism().map_or(1, usize::from)),
+            threads: file.raft_group_threads(std::thread::available_parallelism().map_or(1, usize::from)),
             ..RaftOptions::default()
         };
-        let quarter = crate::memory::usable_bytes().map(|bytes| bytes / 4);
-        let cache_bytes =
-            file.storage.cache.map_or_else(|| quarter.map_or(CACHE_BYTES_UNKNOWN, |bytes| bytes.min(CACHE_BYTES_MAX)), |size| size.0);
+        let memory_quarter = crate::memory::usable_bytes().map(|bytes| bytes / 4);
+        let cache_bytes = file
+            .storage
+            .cache
+            .map_or_else(|| memory_quarter.map_or(CACHE_BYTES_FALLBACK, |bytes| bytes.min(CACHE_BYTES_MAX)), |size| size.0);
         Self {
             node: NodeId(file.cluster.node_id),
             folder: file.data_path().join("cluster"),
             raft_folder: file.raft_path(),
-            beside: Beside::of(file),
+            backup_files: ExtraFiles::from_config(file),
             slot_groups: u16::try_from(file.cluster.slot_group_count).unwrap_or(0),
-            flush_every: file.storage.flush_every,
+            flush_interval: file.storage.flush_every,
             disk_reserve_bytes: file.storage.disk_reserve.0,
             accepted_loss: file.storage.accept_log_loss.trim().to_owned(),
             cache_bytes: usize::try_from(cache_bytes).unwrap_or(usize::MAX),
-            write_buffer_bytes: usize::try_from(quarter.unwrap_or(u64::MAX)).unwrap_or(usize::MAX).min(WRITE_BUFFERS_BYTES),
-            channel_rows: usize::try_from(file.channel_runtime.cache).unwrap_or(usize::MAX),
-            retention: Settings::of(&file.retention),
+            write_buffer_bytes: usize::try_from(memory_quarter.unwrap_or(u64::MAX)).unwrap_or(usize::MAX).min(WRITE_BUFFERS_BYTES),
+            channel_cache_rows: usize::try_from(file.channel_runtime.cache).unwrap_or(usize::MAX),
+            retention: RetentionSettings::from_config(&file.retention),
             raft,
-            peers: Peers::of(file),
-            raise_after: RAISE_FEATURES_AFTER,
+            peers: PeerConfig::from_file(file),
+            feature_raise_delay: FEATURE_RAISE_DELAY,
             write_delay: Duration::ZERO,
         }
     }
@@ -157,7 +159,7 @@ impl Config {
     ///
     /// # Errors
     /// All problems that were found.
-    pub fn validate(&self, file: &File) -> Result<(), Vec<ConfigError>> {
+    pub fn validate(&self, file: &ConfigFile) -> Result<(), Vec<ConfigError>> {
         let mut problems = Vec::new();
         if !(1..=1023).contains(&self.node.0) {
             problems.push(ConfigError { key: "cluster.nodeId", problem: format!("{} is not in 1..=1023", self.node) });
@@ -166,7 +168,9 @@ impl Config {
             let problem = format!("{} is not in 1..={SHARDS_MAX}", file.cluster.slot_group_count);
             problems.push(ConfigError { key: "cluster.slotGroupCount", problem });
         }
-        if self.raft.election_min <= self.raft.heartbeat || self.raft.election_max <= self.raft.election_min {
+        if self.raft.election_timeout_min <= self.raft.heartbeat_interval
+            || self.raft.election_timeout_max <= self.raft.election_timeout_min
+        {
             problems.push(ConfigError { key: "raft.electionMin", problem: "must lie between raft.heartbeat and raft.electionMax".into() });
         }
         if problems.is_empty() { Ok(()) } else { Err(problems) }
@@ -178,8 +182,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn defaults_are_valid_and_every_problem_is_named() {
-        let mut file = File::default();
+    fn defaults_are_valid_and_all_problems_are_reported() {
+        let mut file = ConfigFile::default();
         // Port 0 means any free port, which tests need.
         file.cluster.addr.0.set_port(0);
         assert_eq!(Config::from_file(&file).validate(&file), Ok(()));

@@ -20,26 +20,26 @@ use wk_rpc::limits::MESSAGE_BYTES_MAX;
 use wk_store::{DataDb, GroupId, LogWriter, Options, RaftDb, StoreError, WriterOptions};
 use wk_types::{Bucket, NodeId};
 
-use crate::append::{Appender, Gate};
+use crate::append::{Appender, WriteGate};
 use crate::backup::{self, Backups};
 use crate::config::Config;
-use crate::ids::{IdService, lost};
-use crate::limits::{OTHERS_EVERY, READERS, SEARCH_READERS, SLOW_READERS};
+use crate::ids::{IdService, recovery};
+use crate::limits::{READER_THREADS, SEARCH_THREADS, SLOW_READER_THREADS, WAIT_REPORT_INTERVAL};
+use crate::maintenance::{self, Maintenance, blocking_flush};
 use crate::metrics::Metrics;
-use crate::node::shards::{GroupParts, GroupsError, open_group};
-use crate::node::steward::Nodes;
+use crate::node::reconciler::LocalNode;
+use crate::node::shards::{GroupContext, OpenGroupError, open_group};
 use crate::node::{
-    DataLock, Identity, Layout, Members, NODE_GROUP, NodeMachine, Shards, SharedLayout, Steward, Takeover, channel_group, restored,
-    steward, vacant,
+    ClusterState, DataLock, Failover, Identity, Layout, Members, NODE_GROUP, NodeStateMachine, Reconciler, Shards, channel_group,
+    empty_folder, reconciler, restore,
 };
 use crate::peer::join::{self, JoinError};
-use crate::peer::{Links, Settings};
-use crate::readers::{Priority, Readers};
-use crate::retention::{Removal, Walk};
+use crate::peer::{LinkSettings, Links};
+use crate::read_counts::{Priority, ReadPool};
+use crate::retention::{Remover, Sweeper};
 use crate::rpc::admin::AdminService;
 use crate::rpc::nodes::NodesService;
-use crate::rpc::{DataService, Dispatch};
-use crate::upkeep::{self, Upkeep, blocking_flush};
+use crate::rpc::{DataService, Dispatcher};
 
 pub use error::OpenError;
 
@@ -50,9 +50,9 @@ mod error;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Stage {
     /// The start waits for other nodes of the cluster, for this reason. May be reported several times.
-    Waits(String),
+    Waiting(String),
     /// The port for other nodes is open, or this node needs none.
-    Ingress,
+    PeerPort,
     /// Both databases are open.
     Store,
     /// The node group is open, and the layout of the cluster is known.
@@ -62,17 +62,17 @@ pub enum Stage {
     /// Channel groups with data have recovered. A single node is also their leader by now.
     ChannelRaft,
     /// Message ids can be issued.
-    Ids,
+    MessageIds,
 }
 
 /// A running node.
 #[derive(Debug)]
 pub struct Engine {
-    dispatch: Arc<Dispatch>,
+    dispatch: Arc<Dispatcher>,
     backups: Arc<Backups>,
     groups: Groups,
     db: DataDb,
-    writer: LogWriter,
+    log_writer: LogWriter,
     log: RaftDb,
     /// Streams and other work that has to end before the groups close.
     streams: TaskTracker,
@@ -81,12 +81,12 @@ pub struct Engine {
     tasks: TaskTracker,
     stop: CancellationToken,
     nodes: NodesService,
-    takeover: Option<Takeover>,
+    failover: Option<Failover>,
     _lock: DataLock,
 }
 
 /// Result of the first steps of a start.
-struct Opened {
+struct OpenedStorage {
     lock: DataLock,
     identity: Identity,
     db: DataDb,
@@ -99,105 +99,120 @@ struct Opened {
 }
 
 /// Builds the parts that carry out requests, with their threads.
-fn dispatch(config: &Config, metrics: &Metrics, shards: Shards, ids: IdService, gate: &Arc<Gate>) -> io::Result<Dispatch> {
-    let slow_readers = Readers::start(SLOW_READERS, Priority::Low)?;
-    Ok(Dispatch {
-        appender: Appender::new(shards.clone(), Arc::clone(gate), metrics.clone()),
+fn build_dispatch(
+    config: &Config,
+    metrics: &Metrics,
+    shards: Shards,
+    ids: IdService,
+    write_gate: &Arc<WriteGate>,
+) -> io::Result<Dispatcher> {
+    let slow_read_pool = ReadPool::start(SLOW_READER_THREADS, Priority::Low)?;
+    Ok(Dispatcher {
+        appender: Appender::new(shards.clone(), Arc::clone(write_gate), metrics.clone()),
         ids,
-        readers: Readers::start(READERS, Priority::Usual)?,
-        searchers: Readers::start(SEARCH_READERS, Priority::Low)?,
-        lister: Readers::start(1, Priority::Low)?,
-        ages: Arc::default(),
-        positions: Arc::default(),
-        lasts: Arc::default(),
-        removal: Removal::new(&shards, &slow_readers, &config.retention, &metrics.retention),
-        slow_readers,
+        read_pool: ReadPool::start(READER_THREADS, Priority::Normal)?,
+        search_pool: ReadPool::start(SEARCH_THREADS, Priority::Low)?,
+        list_pool: ReadPool::start(1, Priority::Low)?,
+        age_cache: Arc::default(),
+        read_positions: Arc::default(),
+        last_seq_cache: Arc::default(),
+        remover: Remover::new(&shards, &slow_read_pool, &config.retention, &metrics.retention),
+        slow_read_pool,
         metrics: metrics.clone(),
         shards,
     })
 }
 
 impl Engine {
-    /// Opens a node (`docs/cluster.md` §4) and calls `reached` at each [`Stage`].
+    /// Opens a node (`docs/cluster.md` §4) and calls `on_stage` at each [`Stage`].
     ///
     /// # Errors
     /// [`OpenError`]. No part of the node keeps running then.
-    pub async fn open(config: &Config, metrics: &Metrics, reached: impl Fn(Stage)) -> Result<Self, OpenError> {
-        let waits = |why: String| reached(Stage::Waits(why));
-        let (opened, links) = open_folders(config, &reached).await?;
-        let writer = LogWriter::start(Arc::new(opened.log.clone()), WriterOptions::default()).map_err(OpenError::Threads)?;
-        reached(Stage::Store);
+    pub async fn open(config: &Config, metrics: &Metrics, on_stage: impl Fn(Stage)) -> Result<Self, OpenError> {
+        let on_waiting = |reason: String| on_stage(Stage::Waiting(reason));
+        let (opened, links) = open_storage_and_links(config, &on_stage).await?;
+        let writer = LogWriter::start(Arc::new(opened.log.clone()), WriterOptions::default()).map_err(OpenError::SpawnThreads)?;
+        on_stage(Stage::Store);
 
         let groups = start_consensus(config, &opened, &writer, links.as_ref())?;
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
-        let agreed = SharedLayout::default();
-        let parts = GroupParts {
+        let cluster_state = ClusterState::default();
+        let parts = GroupContext {
             groups: groups.clone(),
             db: opened.db.clone(),
             members: if opened.identity.joined { Vec::new() } else { vec![config.node] },
             metrics: metrics.clone(),
-            agreed: agreed.clone(),
-            cache_rows: (config.channel_rows / usize::from(config.slot_groups.max(1))).max(64),
+            cluster_state: cluster_state.clone(),
+            cache_rows_max: (config.channel_cache_rows / usize::from(config.slot_groups.max(1))).max(64),
             tasks: tasks.clone(),
             stop: stop.clone(),
         };
         let ids = IdService::open(config.node, writer.clone(), &opened.log).map_err(OpenError::Read)?;
-        let grouped = async {
-            let group = node_group(config, &parts, opened.identity.joined, &waits).await?;
-            let layout = agree(config, &parts, &group, &opened.identity).await?;
-            reached(Stage::NodeRaft);
-            let several = opened.identity.joined || agreed.members().home().is_some();
-            let wanted = if several { (0..layout.shards).map(channel_group).collect() } else { opened.groups.clone() };
+        let open_groups = async {
+            let node_group = open_node_group(config, &parts, opened.identity.joined, &on_waiting).await?;
+            let layout = agree_on_layout(config, &parts, &node_group, &opened.identity).await?;
+            on_stage(Stage::NodeRaft);
+            let is_multi_node = opened.identity.joined || cluster_state.members().serving_node().is_some();
+            let channel_groups = if is_multi_node { (0..layout.shard_count).map(channel_group).collect() } else { opened.groups.clone() };
             let shards = Shards::new(parts, layout);
             // Slot and channel groups are independent, so they open concurrently and share their log syncs.
-            let slots = async { shards.open_slots().await.map(|()| reached(Stage::SlotRaft)) };
-            let channels = async { shards.open_channels(&wanted).await.map(|()| reached(Stage::ChannelRaft)) };
+            let slots = async { shards.open_slot_groups().await.map(|()| on_stage(Stage::SlotRaft)) };
+            let channels = async { shards.open_channel_groups(&channel_groups).await.map(|()| on_stage(Stage::ChannelRaft)) };
             tokio::try_join!(slots, channels)?;
-            shards.read_epoch().map_err(OpenError::Read)?;
-            Ok::<_, OpenError>((shards, group))
+            shards.refresh_content_epoch().map_err(OpenError::Read)?;
+            Ok::<_, OpenError>((shards, node_group))
         };
-        let (shards, node_group) = grouped.await.map_err(|error| explain_loss(error, &config.raft_folder))?;
-        reached(Stage::Ids);
+        let (shards, node_group) = open_groups.await.map_err(|error| explain_loss(error, &config.raft_folder))?;
+        on_stage(Stage::MessageIds);
 
-        let gate = Arc::new(Gate::default());
-        let dispatch = Arc::new(dispatch(config, metrics, shards, ids, &gate).map_err(OpenError::Threads)?);
-        tasks.spawn(dispatch.shards.reclaim().clone().run(opened.db.clone(), stop.clone()));
-        let upkeep = Upkeep {
-            dispatch: Arc::clone(&dispatch),
+        let gate = Arc::new(WriteGate::default());
+        let dispatch = Arc::new(build_dispatch(config, metrics, shards, ids, &gate).map_err(OpenError::SpawnThreads)?);
+        tasks.spawn(dispatch.shards.reclaimer().clone().run(opened.db.clone(), stop.clone()));
+        let maintenance = Maintenance {
+            dispatcher: Arc::clone(&dispatch),
             writer: writer.clone(),
             log: opened.log.clone(),
             folders: [config.folder.clone(), config.raft_folder.clone()],
             disk_reserve_bytes: config.disk_reserve_bytes,
             gate: Arc::clone(&gate),
         };
-        tasks.spawn(upkeep.run(stop.clone()));
-        let nodes = Nodes { node: config.node, shards: dispatch.shards.clone(), group: node_group.clone(), agreed: agreed.clone(), gate };
+        tasks.spawn(maintenance.run(stop.clone()));
+        let nodes = LocalNode {
+            node: config.node,
+            shards: dispatch.shards.clone(),
+            node_group: node_group.clone(),
+            cluster_state: cluster_state.clone(),
+            gate,
+        };
         let nodes = NodesService::start(nodes, links, &config.peers, &tasks, &stop);
-        let doubtful = metrics.retention.clock_doubtful.clone();
-        tasks.spawn(Walk::new(dispatch.removal.clone(), config.retention.clone(), nodes.steward().cloned(), doubtful).run(stop.clone()));
-        let takeover = start_takeover(&nodes, &dispatch.ids, &tasks, &stop);
-        tasks.spawn(upkeep::raise_features(node_group, agreed, opened.db.clone(), config.raise_after, stop.clone()));
-        tasks.spawn(upkeep::flush_loop(groups.clone(), opened.db.clone(), config.flush_every, metrics.clone(), stop.clone()));
-        tracing::info!(node = %config.node, cluster = opened.identity.cluster, slot_groups = config.slot_groups, groups = opened.groups.len(), "node is open");
+        let clock_suspect_gauge = metrics.retention.clock_suspect.clone();
+        tasks.spawn(
+            Sweeper::new(dispatch.remover.clone(), config.retention.clone(), nodes.reconciler().cloned(), clock_suspect_gauge)
+                .run(stop.clone()),
+        );
+        let failover = start_failover(&nodes, &dispatch.ids, &tasks, &stop);
+        tasks.spawn(maintenance::raise_features(node_group, cluster_state, opened.db.clone(), config.feature_raise_delay, stop.clone()));
+        tasks.spawn(maintenance::flush_loop(groups.clone(), opened.db.clone(), config.flush_interval, metrics.clone(), stop.clone()));
+        tracing::info!(node = %config.node, cluster = opened.identity.cluster_id, slot_groups = config.slot_groups, groups = opened.groups.len(), "node is open");
         Ok(Self {
             dispatch,
-            backups: Arc::new(Backups::new(config, metrics.backup.clone())),
+            backups: Arc::new(Backups::new(config, metrics.last_backup_time.clone())),
             groups,
             db: opened.db,
-            writer,
+            log_writer: writer,
             log: opened.log,
             streams: TaskTracker::new(),
             streams_stop: CancellationToken::new(),
             tasks,
             stop,
             nodes,
-            takeover,
+            failover,
             _lock: opened.lock,
         })
     }
 
     /// Carries out requests.
-    pub fn dispatch(&self) -> &Arc<Dispatch> {
+    pub fn dispatch(&self) -> &Arc<Dispatcher> {
         &self.dispatch
     }
 
@@ -206,14 +221,14 @@ impl Engine {
         &self.nodes
     }
 
-    /// Steward, which keeps copies of the data on other nodes. `None`: this node is alone, and its port is closed.
-    pub fn steward(&self) -> Option<&Steward> {
-        self.nodes.steward()
+    /// Keeps replicas of the data on other nodes. `None`: this node is alone, and its port is closed.
+    pub fn reconciler(&self) -> Option<&Reconciler> {
+        self.nodes.reconciler()
     }
 
-    /// Takeover, which decides which node serves. `None`: this node is alone.
-    pub fn takeover(&self) -> Option<&Takeover> {
-        self.takeover.as_ref()
+    /// Decides which node serves. `None`: this node is alone.
+    pub fn failover(&self) -> Option<&Failover> {
+        self.failover.as_ref()
     }
 
     /// Connects the other daemons of this node with those of other nodes.
@@ -229,8 +244,8 @@ impl Engine {
     pub fn routes(&self) -> Routes {
         let data = DataService::new(Arc::clone(&self.dispatch), self.streams.clone(), self.streams_stop.clone());
         let data = DataServer::new(data).max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let life = (self.streams.clone(), self.streams_stop.clone());
-        let admin = AdminService::new(Arc::clone(&self.dispatch), Arc::clone(&self.backups), self.steward().cloned(), life);
+        let stream_tasks = (self.streams.clone(), self.streams_stop.clone());
+        let admin = AdminService::new(Arc::clone(&self.dispatch), Arc::clone(&self.backups), self.reconciler().cloned(), stream_tasks);
         Routes::new(data)
             .add_service(NodesServer::new(self.nodes.clone()))
             .add_service(AdminServer::new(admin).max_decoding_message_size(MESSAGE_BYTES_MAX))
@@ -255,10 +270,10 @@ impl Engine {
         self.tasks.close();
         self.tasks.wait().await;
         let db = self.db.clone();
-        let flushed = self.groups.flush_and_purge_last(async || blocking_flush(&db).await).await;
+        let flushed = self.groups.final_flush_and_purge(async || blocking_flush(&db).await).await;
         self.groups.shutdown().await;
-        let writer = self.writer.clone();
-        if spawn_blocking(move || writer.stop()).await.is_err() {
+        let log_writer = self.log_writer.clone();
+        if spawn_blocking(move || log_writer.stop()).await.is_err() {
             tracing::error!("log writer did not stop");
         }
         flushed?;
@@ -268,21 +283,21 @@ impl Engine {
     }
 }
 
-/// Starts the takeover task, which chooses a new serving node when the current one fails. `None`: this node is alone.
-fn start_takeover(nodes: &NodesService, ids: &IdService, tasks: &TaskTracker, stop: &CancellationToken) -> Option<Takeover> {
-    let takeover = Takeover::new(nodes.steward()?.clone(), ids.clone());
-    tasks.spawn(takeover.clone().run(stop.clone()));
-    tasks.spawn(takeover.clone().read_ahead(stop.clone()));
-    Some(takeover)
+/// Starts the failover task, which chooses a new serving node when the current one fails. `None`: this node is alone.
+fn start_failover(nodes: &NodesService, ids: &IdService, tasks: &TaskTracker, stop: &CancellationToken) -> Option<Failover> {
+    let failover = Failover::new(nodes.reconciler()?.clone(), ids.clone());
+    tasks.spawn(failover.clone().run(stop.clone()));
+    tasks.spawn(failover.clone().prefetch_newest_id(stop.clone()));
+    Some(failover)
 }
 
 /// Starts consensus and lets other nodes reach it.
-fn start_consensus(config: &Config, opened: &Opened, writer: &LogWriter, links: Option<&Links>) -> Result<Groups, OpenError> {
+fn start_consensus(config: &Config, opened: &OpenedStorage, writer: &LogWriter, links: Option<&Links>) -> Result<Groups, OpenError> {
     let raft = RaftOptions { accept_log_loss: opened.loss_accepted, log_lost: opened.log_lost, ..config.raft.clone() };
     let network = links.map_or_else(|| Arc::new(NoNetwork) as Arc<dyn Network>, Links::network);
     let groups = Groups::new(config.node, Arc::new(opened.log.clone()), writer.clone(), network, &raft).map_err(OpenError::Raft)?;
     if let Some(links) = links {
-        links.serve(groups.clone());
+        links.set_groups(groups.clone());
     }
     Ok(groups)
 }
@@ -291,53 +306,53 @@ fn start_consensus(config: &Config, opened: &Opened, writer: &LogWriter, links: 
 /// loss errors, the new error names the folder and tells the operator what to do.
 fn explain_loss(error: OpenError, raft_folder: &Path) -> OpenError {
     match error {
-        OpenError::Groups(GroupsError::Open { source: source @ wk_raft::OpenError::Behind { .. }, .. }) => {
-            OpenError::Store(RaftDb::missing(raft_folder, source.to_string()))
+        OpenError::Groups(OpenGroupError::Open { source: source @ wk_raft::OpenError::LogBehindState { .. }, .. }) => {
+            OpenError::Store(RaftDb::missing_log_error(raft_folder, source.to_string()))
         }
         other => other,
     }
 }
 
 /// Opens the databases of this node. Unless the node is alone, also connects to the other nodes.
-async fn open_folders(config: &Config, reached: &impl Fn(Stage)) -> Result<(Opened, Option<Links>), OpenError> {
-    let (links, cluster) = find_cluster(config, reached).await?;
+async fn open_storage_and_links(config: &Config, on_stage: &impl Fn(Stage)) -> Result<(OpenedStorage, Option<Links>), OpenError> {
+    let (links, cluster_id) = find_cluster(config, on_stage).await?;
     let settings = config.clone();
-    let opened = spawn_blocking(move || open_databases(&settings, cluster.as_deref())).await.map_err(OpenError::Thread)??;
-    let members = Members::stored(&opened.db).map_err(OpenError::Read)?;
-    if members.has_left(config.node) {
-        return Err(OpenError::TakenOut { node: config.node });
+    let opened = spawn_blocking(move || open_databases(&settings, cluster_id.as_deref())).await.map_err(OpenError::BlockingTask)??;
+    let members = Members::load(&opened.db).map_err(OpenError::Read)?;
+    if members.is_removed(config.node) {
+        return Err(OpenError::NodeRemoved { node: config.node });
     }
-    let (identity, others) = (&opened.identity, members.home().is_some());
-    if (others || identity.joined) && !config.peers.wanted(config.node) {
-        return Err(OpenError::Unnamed);
+    let (identity, has_peers) = (&opened.identity, members.serving_node().is_some());
+    if (has_peers || identity.joined) && !config.peers.is_multi_node(config.node) {
+        return Err(OpenError::MissingPeerConfig);
     }
     let links = match links {
         Some(links) => links,
-        None if config.peers.wanted(config.node) => open_links(config, &identity.cluster, reached)?,
+        None if config.peers.is_multi_node(config.node) => open_links(config, &identity.cluster_id, on_stage)?,
         None => {
-            reached(Stage::Ingress);
+            on_stage(Stage::PeerPort);
             return Ok((opened, None));
         }
     };
-    links.belong(&identity.cluster);
+    links.set_cluster_id(&identity.cluster_id);
     if members.voters().iter().all(|voter| *voter == config.node) && !identity.joined {
-        ask_seeds(config, &links, &identity.cluster).await?;
+        check_seed_clusters(config, &links, &identity.cluster_id).await?;
     }
-    if others {
+    if has_peers {
         // The groups need the votes of these nodes to start.
-        links.meet(steward::neighbours(&members, config.node));
+        links.set_peers(reconciler::peer_addresses(&members, config.node));
     }
     Ok((opened, Some(links)))
 }
 
 /// Asks the nodes in `cluster.seed` for their cluster id. A node that is about to serve alone refuses to start if a seed belongs to another cluster.
-async fn ask_seeds(config: &Config, links: &Links, ours: &str) -> Result<(), OpenError> {
+async fn check_seed_clusters(config: &Config, links: &Links, local_cluster: &str) -> Result<(), OpenError> {
     let seeds = config.peers.seeds.iter().filter(|seed| seed.id != config.node.0).map(|seed| seed.addr.to_string());
-    let asked = seeds.map(async |seed| (links.cluster_at(&seed).await, seed));
-    for (answer, seed) in join_all(asked).await {
-        match answer {
-            Ok(theirs) if !theirs.is_empty() && theirs != ours => {
-                return Err(OpenError::Elsewhere { seed, folder: config.beside.data.clone() });
+    let queries = seeds.map(async |seed| (links.cluster_id_at(&seed).await, seed));
+    for (response, seed) in join_all(queries).await {
+        match response {
+            Ok(seed_cluster) if !seed_cluster.is_empty() && seed_cluster != local_cluster => {
+                return Err(OpenError::ForeignSeed { seed, folder: config.backup_files.data_dir.clone() });
             }
             Ok(_) => {}
             Err(err) => tracing::warn!(seed, %err, "no cluster is found at cluster.seed: this node serves the data that it has"),
@@ -347,65 +362,65 @@ async fn ask_seeds(config: &Config, links: &Links, ours: &str) -> Result<(), Ope
 }
 
 /// Opens the port for other nodes.
-fn open_links(config: &Config, cluster: &str, reached: &impl Fn(Stage)) -> Result<Links, OpenError> {
+fn open_links(config: &Config, cluster: &str, on_stage: &impl Fn(Stage)) -> Result<Links, OpenError> {
     let peers = &config.peers;
-    let settings = Settings {
+    let link_settings = LinkSettings {
         node: config.node,
         listen: peers.listen.0,
         token: peers.token.clone(),
         insecure: peers.insecure,
-        lease: config.raft.election_max,
-        list: peers.list.clone(),
+        lease: config.raft.election_timeout_max,
+        init_nodes: peers.init_nodes.clone(),
         seeds: peers.seeds.clone(),
         server_addr: peers.server_addr.clone(),
-        places: Some(config.folder.join("places")),
+        address_file: Some(config.folder.join("places")),
     };
-    let links = Links::open(settings, cluster).map_err(|source| OpenError::Port { address: peers.listen.0, source })?;
-    reached(Stage::Ingress);
+    let links = Links::open(link_settings, cluster).map_err(|source| OpenError::PeerPort { address: peers.listen.0, source })?;
+    on_stage(Stage::PeerPort);
     Ok(links)
 }
 
 /// If the data folder is empty and other nodes are configured, joins their cluster. Returns the connections to the other nodes, and the id of the
 /// joined cluster, if any.
-async fn find_cluster(config: &Config, reached: &impl Fn(Stage)) -> Result<(Option<Links>, Option<String>), OpenError> {
-    let fresh = vacant::is_fresh(config);
-    if fresh {
-        vacant::look(&config.beside)?;
+async fn find_cluster(config: &Config, on_stage: &impl Fn(Stage)) -> Result<(Option<Links>, Option<String>), OpenError> {
+    let is_empty = empty_folder::is_fresh(config);
+    if is_empty {
+        empty_folder::check_no_other_data(&config.backup_files)?;
     }
-    if !fresh || config.peers.others(config.node).next().is_none() {
-        let misled = fresh && !config.peers.seeds.is_empty();
-        return if misled { Err(JoinError::Itself { node: config.node }.into()) } else { Ok((None, None)) };
+    if !is_empty || config.peers.other_nodes(config.node).next().is_none() {
+        let is_own_seed = is_empty && !config.peers.seeds.is_empty();
+        return if is_own_seed { Err(JoinError::SeedIsSelf { node: config.node }.into()) } else { Ok((None, None)) };
     }
-    let links = open_links(config, "", reached)?;
-    let cluster = join::find(&links, config, &|why| reached(Stage::Waits(why))).await?;
+    let links = open_links(config, "", on_stage)?;
+    let cluster = join::find_cluster(&links, config, &|reason| on_stage(Stage::Waiting(reason))).await?;
     Ok((Some(links), cluster))
 }
 
-/// Takes the lock, reads the identity and opens both databases in parallel. `cluster`: id of the cluster that this node has just joined. Blocking.
-fn open_databases(config: &Config, cluster: Option<&str>) -> Result<Opened, OpenError> {
-    let lock = DataLock::take(&config.folder)?;
+/// Takes the lock, reads the identity and opens both databases in parallel. `cluster_id`: id of the cluster that this node has just joined. Blocking.
+fn open_databases(config: &Config, cluster_id: Option<&str>) -> Result<OpenedStorage, OpenError> {
+    let lock = DataLock::acquire(&config.folder)?;
     let data_folder = config.folder.join("data");
     let options = Options::new(config.cache_bytes).with_write_buffers(config.write_buffer_bytes);
-    let mut options = options.with_faults(crate::fault::faults(config.write_delay));
+    let mut options = options.with_faults(crate::fault::fault_injector(config.write_delay));
     options.accepted_loss.clone_from(&config.accepted_loss);
     options.disk_reserve_bytes = config.disk_reserve_bytes;
-    backup::forget(&config.folder);
-    restored::first_start(config, &options, unix_ms())?;
+    backup::remove_temp_files(&config.folder);
+    restore::finish_restore(config, &options, unix_ms())?;
     let (has_state, has_log) = (data_folder.join("CURRENT").exists(), RaftDb::exists(&config.raft_folder));
-    let mut identity = match cluster {
-        Some(cluster) => Identity::join(&config.folder, config.node, cluster)?,
+    let mut identity = match cluster_id {
+        Some(cluster_id) => Identity::create_joined(&config.folder, config.node, cluster_id)?,
         None => Identity::load_or_create(&config.folder, config.node, has_state || has_log)?,
     };
     if !options.accepted_loss.is_empty() {
         tracing::warn!(value = options.accepted_loss, "storage.acceptLogLoss is set: take it out after this start");
     }
     let mut log_lost = false;
-    if has_state && !has_log && !RaftDb::loss_accepted(&config.raft_folder, &options) {
+    if has_state && !has_log && !RaftDb::is_loss_accepted(&config.raft_folder, &options) {
         // A single node creates no new log here, because the disk with the old log may not be mounted yet.
         let db = DataDb::open(&data_folder, &options).map_err(OpenError::Store)?;
         if !db.applied_groups().map_err(OpenError::Read)?.is_empty() {
             let what = "there is no log, although the state was written with one: is its disk mounted?".into();
-            get_again(&db, config.node, RaftDb::missing(&config.raft_folder, what))?;
+            accept_loss_if_replicated(&db, config.node, RaftDb::missing_log_error(&config.raft_folder, what))?;
             log_lost = true;
         }
     }
@@ -414,77 +429,80 @@ fn open_databases(config: &Config, cluster: Option<&str>) -> Result<Opened, Open
         let db = DataDb::open(&data_folder, &options);
         (log.join(), db)
     });
-    let log = log.map_err(|_| OpenError::Threads(std::io::Error::other("a thread that opened a database panicked")))?;
+    let log = log.map_err(|_| OpenError::SpawnThreads(std::io::Error::other("a thread that opened a database panicked")))?;
     let db = db.map_err(OpenError::Store)?;
     let log = match log {
-        Err(error @ wk_store::OpenError::Loss { .. }) => {
-            options.accepted_loss = get_again(&db, config.node, error)?;
+        Err(error @ wk_store::OpenError::LogLoss { .. }) => {
+            options.accepted_loss = accept_loss_if_replicated(&db, config.node, error)?;
             log_lost = true;
             RaftDb::open(&config.raft_folder, &options)
         }
         opened => opened,
     };
     let log = log.map_err(OpenError::Store)?;
-    if !identity.joined && wk_raft::is_given_up(&log, NODE_GROUP).map_err(OpenError::Read)? {
-        // This node has discarded its copy of the node group, including the list of members. Without this step the node would believe that it is
+    if !identity.joined && wk_raft::is_abandoned(&log, NODE_GROUP).map_err(OpenError::Read)? {
+        // This node has discarded its replica of the node group, including the list of members. Without this step the node would believe that it is
         // alone.
-        identity = Identity::join(&config.folder, config.node, &identity.cluster)?;
+        identity = Identity::create_joined(&config.folder, config.node, &identity.cluster_id)?;
     }
     let mut groups = log.groups().map_err(OpenError::Read)?;
-    let loss_accepted = !log_lost && RaftDb::loss_accepted(&config.raft_folder, &options);
+    let loss_accepted = !log_lost && RaftDb::is_loss_accepted(&config.raft_folder, &options);
     if loss_accepted || log_lost {
         // The groups are taken from the state, because a lost log does not list them.
         groups.extend(db.applied_groups().map_err(OpenError::Read)?);
         groups.sort_unstable();
         groups.dedup();
         // The lost log also recorded which message ids were in use.
-        lost::begin_anew(&log, 0, lost::newest(&db, Bucket::all()).map_err(OpenError::Read)?, unix_ms()).map_err(OpenError::Read)?;
+        recovery::raise_ceiling(&log, 0, recovery::scan_newest_id(&db, Bucket::all()).map_err(OpenError::Read)?, unix_ms())
+            .map_err(OpenError::Read)?;
     }
-    Ok(Opened { lock, identity, db, log, groups, loss_accepted, log_lost })
+    Ok(OpenedStorage { lock, identity, db, log, groups, loss_accepted, log_lost })
 }
 
 /// Accepts the loss of a part of the log if other nodes have the data, and returns the value for `accepted_loss`. If there are no other voters,
 /// returns `error`.
-fn get_again(db: &DataDb, node: NodeId, error: wk_store::OpenError) -> Result<String, OpenError> {
-    let others = Members::stored(db).map_err(OpenError::Read)?.voters().into_iter().any(|voter| voter != node);
+fn accept_loss_if_replicated(db: &DataDb, node: NodeId, error: wk_store::OpenError) -> Result<String, OpenError> {
+    let has_other_voters = Members::load(db).map_err(OpenError::Read)?.voters().into_iter().any(|voter| voter != node);
     match error {
-        wk_store::OpenError::Loss { folder, what, accept } if others => {
+        wk_store::OpenError::LogLoss { folder, what, accept_token } if has_other_voters => {
             tracing::error!(folder = %folder.display(), what, "a part of the raft log is lost: this node fetches it from the others, and does not count as a copy until then");
-            Ok(accept)
+            Ok(accept_token)
         }
         error => Err(OpenError::Store(error)),
     }
 }
 
 /// Opens the node group. A node that joins waits here for a snapshot of the group, without a time limit.
-async fn node_group(config: &Config, parts: &GroupParts, joined: bool, waits: &impl Fn(String)) -> Result<Group, OpenError> {
-    let machine = Box::new(NodeMachine::new(parts.db.clone(), parts.agreed.clone()));
-    if !joined && Members::stored(&parts.db).map_err(OpenError::Read)?.home().is_none() {
+async fn open_node_group(config: &Config, parts: &GroupContext, joined: bool, on_waiting: &impl Fn(String)) -> Result<Group, OpenError> {
+    let machine = Box::new(NodeStateMachine::new(parts.db.clone(), parts.cluster_state.clone()));
+    if !joined && Members::load(&parts.db).map_err(OpenError::Read)?.serving_node().is_none() {
         return Ok(open_group(parts, NODE_GROUP, machine).await?);
     }
-    let group = open_group(&GroupParts { members: Vec::new(), ..parts.clone() }, NODE_GROUP, machine).await?;
+    let group = open_group(&GroupContext { members: Vec::new(), ..parts.clone() }, NODE_GROUP, machine).await?;
     // The leader adds a new node and sends it the state.
-    while timeout(OTHERS_EVERY, parts.agreed.has(config.node)).await.is_err() {
-        waits("waits for a copy of the data from the serving node: run `wkctl nodes` on that node to see why it is delayed".to_owned());
+    while timeout(WAIT_REPORT_INTERVAL, parts.cluster_state.wait_for_member(config.node)).await.is_err() {
+        on_waiting(
+            "waits for a copy of the data from the serving node: run `wkctl nodes` on that node to see why it is delayed".to_owned(),
+        );
     }
     Ok(group)
 }
 
 /// Reads the layout of the cluster, or proposes one for a new cluster, and checks that this node fits it.
-async fn agree(config: &Config, parts: &GroupParts, group: &Group, identity: &Identity) -> Result<Layout, OpenError> {
-    if parts.agreed.get().is_none() {
-        let fresh = Layout::fresh(&identity.cluster, config.slot_groups);
-        group.propose(fresh.bootstrap()).await.map_err(OpenError::Bootstrap)?;
+async fn agree_on_layout(config: &Config, parts: &GroupContext, group: &Group, identity: &Identity) -> Result<Layout, OpenError> {
+    if parts.cluster_state.layout().is_none() {
+        let initial = Layout::new(&identity.cluster_id, config.slot_groups);
+        group.propose(initial.bootstrap_command()).await.map_err(OpenError::Bootstrap)?;
     }
-    let layout = parts.agreed.get().ok_or(OpenError::Bootstrap(ProposeError::UnknownOutcome))?;
-    if *layout.cluster != *identity.cluster {
-        return Err(OpenError::MixedUp { file: identity.cluster.clone(), state: layout.cluster.into() });
+    let layout = parts.cluster_state.layout().ok_or(OpenError::Bootstrap(ProposeError::UnknownOutcome))?;
+    if *layout.cluster_id != *identity.cluster_id {
+        return Err(OpenError::ClusterIdMismatch { in_identity: identity.cluster_id.clone(), in_database: layout.cluster_id.into() });
     }
-    if layout.features > crate::node::machine::FEATURE_VERSION {
-        return Err(OpenError::Features { found: layout.features, known: crate::node::machine::FEATURE_VERSION });
+    if layout.features > crate::node::state_machine::FEATURE_VERSION {
+        return Err(OpenError::UnsupportedFeatures { found: layout.features, supported: crate::node::state_machine::FEATURE_VERSION });
     }
-    if layout.shards != config.slot_groups {
-        return Err(OpenError::SlotGroups { wanted: config.slot_groups, found: layout.shards, folder: config.folder.clone() });
+    if layout.shard_count != config.slot_groups {
+        return Err(OpenError::SlotGroupCount { configured: config.slot_groups, found: layout.shard_count, folder: config.folder.clone() });
     }
     Ok(layout)
 }

@@ -61,7 +61,7 @@ impl Refusal {
     }
 
     /// It is unknown whether the write happened.
-    pub fn unknown(detail: impl Into<Cow<'static, str>>) -> Self {
+    pub fn unknown_outcome(detail: impl Into<Cow<'static, str>>) -> Self {
         Self { code: Code::UnknownOutcome, detail: detail.into(), retry_after_ms: 0 }
     }
 
@@ -83,7 +83,7 @@ impl From<ProposeError> for Refusal {
             ProposeError::NotLeader { .. } => Self { code: Code::NotLeader, detail, retry_after_ms: 0 },
             ProposeError::NoLeader => Self { code: Code::NoLeader, detail, retry_after_ms: RETRY_NO_LEADER_MS },
             ProposeError::Overloaded => Self::overloaded(detail),
-            ProposeError::Fatal | ProposeError::UnknownOutcome => Self::unknown(detail),
+            ProposeError::Fatal | ProposeError::UnknownOutcome => Self::unknown_outcome(detail),
         }
     }
 }
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unknown_outcomes_are_never_called_refused() {
+    fn uncertain_proposals_map_to_unknown_outcome() {
         for error in [ProposeError::Fatal, ProposeError::UnknownOutcome] {
             assert_eq!(Refusal::from(error).code, Code::UnknownOutcome);
         }

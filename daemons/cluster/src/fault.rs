@@ -5,54 +5,54 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use wk_config::{Env, Mode};
-use wk_store::{Faults, IoPoint, NoFaults};
+use wk_store::{FaultInjector, IoPoint, NoFaults};
 
 /// Environment variable: delay of each synced write of the log. Unit: ms.
-pub const ENV: &str = "WK_FAULT_WRITE_DELAY_MS";
+pub const WRITE_DELAY_ENV: &str = "WK_FAULT_WRITE_DELAY_MS";
 /// Environment variable: replaces the time after which new features are enabled for data of an older release. Unit: ms.
-pub const RAISE_ENV: &str = "WK_FAULT_RAISE_AFTER_MS";
+pub const FEATURE_RAISE_DELAY_ENV: &str = "WK_FAULT_RAISE_AFTER_MS";
 /// Environment variable: replaces the one hour during which new messages are safe from retention limits. The interval between retention runs changes
 /// in proportion. Unit: ms.
-pub const HOUR_ENV: &str = "WK_FAULT_RETENTION_HOUR_MS";
+pub const RETENTION_HOUR_ENV: &str = "WK_FAULT_RETENTION_HOUR_MS";
 /// Longest delay of a write. With a longer one the node could not even start. Unit: ms.
 const DELAY_MS_MAX: u64 = 5_000;
 
 /// The write delay in the environment. Zero outside of mode `test`.
 pub fn write_delay(mode: Mode, env: &Env) -> Duration {
-    let ms = env.get(ENV).filter(|_| mode == Mode::Test).and_then(|text| text.parse().ok()).unwrap_or(0);
+    let ms = env.get(WRITE_DELAY_ENV).filter(|_| mode == Mode::Test).and_then(|text| text.parse().ok()).unwrap_or(0);
     Duration::from_millis(DELAY_MS_MAX.min(ms))
 }
 
-/// The value of [`RAISE_ENV`]. `None` outside of mode `test`.
-pub fn raise_after(mode: Mode, env: &Env) -> Option<Duration> {
-    env.get(RAISE_ENV).filter(|_| mode == Mode::Test).and_then(|text| text.parse().ok()).map(Duration::from_millis)
+/// The value of [`FEATURE_RAISE_DELAY_ENV`]. `None` outside of mode `test`.
+pub fn feature_raise_delay(mode: Mode, env: &Env) -> Option<Duration> {
+    env.get(FEATURE_RAISE_DELAY_ENV).filter(|_| mode == Mode::Test).and_then(|text| text.parse().ok()).map(Duration::from_millis)
 }
 
-/// The value of [`HOUR_ENV`]. `None` outside of mode `test`.
+/// The value of [`RETENTION_HOUR_ENV`]. `None` outside of mode `test`.
 pub fn retention_hour(mode: Mode, env: &Env) -> Option<Duration> {
-    env.get(HOUR_ENV).filter(|_| mode == Mode::Test).and_then(|text| text.parse().ok()).map(Duration::from_millis)
+    env.get(RETENTION_HOUR_ENV).filter(|_| mode == Mode::Test).and_then(|text| text.parse().ok()).map(Duration::from_millis)
 }
 
 /// Faults with which the databases are opened.
-pub fn faults(write_delay: Duration) -> Arc<dyn Faults> {
+pub fn fault_injector(write_delay: Duration) -> Arc<dyn FaultInjector> {
     if write_delay.is_zero() { Arc::new(NoFaults) } else { Arc::new(SlowSync(write_delay)) }
 }
 
 #[derive(Debug)]
 struct SlowSync(Duration);
 
-impl Faults for SlowSync {
+impl FaultInjector for SlowSync {
     fn check(&self, point: IoPoint) -> io::Result<()> {
         if point == IoPoint::LogSync {
-            take_time(self.0);
+            blocking_sleep(self.0);
         }
         Ok(())
     }
 }
 
 #[expect(clippy::disallowed_methods, reason = "blocks the log writer's own thread, to simulate a slow disk")]
-fn take_time(time: Duration) {
-    std::thread::sleep(time);
+fn blocking_sleep(duration: Duration) {
+    std::thread::sleep(duration);
 }
 
 #[cfg(test)]
@@ -60,14 +60,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_in_mode_test() {
-        let env = Env::from_pairs([(ENV, "500")]);
+    fn switches_apply_only_in_test_mode() {
+        let env = Env::from_pairs([(WRITE_DELAY_ENV, "500")]);
         assert_eq!(write_delay(Mode::Test, &env), Duration::from_millis(500));
         assert_eq!(write_delay(Mode::Release, &env), Duration::ZERO);
         assert_eq!(write_delay(Mode::Test, &Env::from_pairs::<&str, &str>([])), Duration::ZERO);
-        let env = Env::from_pairs([(RAISE_ENV, "0")]);
-        assert_eq!((raise_after(Mode::Test, &env), raise_after(Mode::Release, &env)), (Some(Duration::ZERO), None));
-        let env = Env::from_pairs([(HOUR_ENV, "600")]);
+        let env = Env::from_pairs([(FEATURE_RAISE_DELAY_ENV, "0")]);
+        assert_eq!((feature_raise_delay(Mode::Test, &env), feature_raise_delay(Mode::Release, &env)), (Some(Duration::ZERO), None));
+        let env = Env::from_pairs([(RETENTION_HOUR_ENV, "600")]);
         assert_eq!((retention_hour(Mode::Test, &env), retention_hour(Mode::Release, &env)), (Some(Duration::from_millis(600)), None));
     }
 }

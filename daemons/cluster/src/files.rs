@@ -9,11 +9,11 @@ use std::path::Path;
 /// # Errors
 /// Any I/O error. The file then has either its old or its new content.
 pub(crate) fn replace(path: &Path, text: &str) -> io::Result<()> {
-    let fresh = path.with_extension("new");
-    let mut file = File::create(&fresh)?;
+    let temp_path = path.with_extension("new");
+    let mut file = File::create(&temp_path)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
-    fs::rename(&fresh, path)?;
+    fs::rename(&temp_path, path)?;
     sync_folder(path)
 }
 

@@ -3,11 +3,11 @@
 //! [`Lanes`] assigns the leases and does no I/O. [`IdService`] stores each lease on disk before a process gets it.
 
 mod lanes;
-pub mod lost;
-mod newest;
+mod newest_id;
+pub mod recovery;
 mod service;
 
-pub use lanes::{Lanes, Wish};
-pub use newest::Newest;
+pub use lanes::{Lanes, LeaseRequest};
+pub use newest_id::NewestId;
 pub use service::IdService;
 pub use wk_types::message_ids::EPOCH_MS;

@@ -5,7 +5,7 @@
 //! - state: `channel` and `shard` (deterministic state machines, and reads of their rows), `browse` (searches and lists);
 //! - upkeep: `retention` (removes messages over a limit, and frees their disk space), `backup`;
 //! - nodes: `node` (identity, node group, members, bucket table, opening of groups, first start after a restore), `peer` (other nodes);
-//! - process: `engine` (all parts together), `service` (start and stop), `host` (the node table under native systemd units).
+//! - process: `engine` (all parts together), `service` (start and stop), `table_host` (the node table under native systemd units).
 //!
 //! The crate `wk-raft` implements consensus, and the crate `wk-store` wraps RocksDB.
 //!
@@ -13,13 +13,12 @@
 //! - an acknowledged write is in the synced log of a quorum, and applied here;
 //! - applying an entry does not depend on a clock, on randomness, on the order of a hash map, or on how entries are batched;
 //! - the channels of one request are independent of each other;
-//! - no task is started per message. Every queue has a bound, a defined answer at the bound, and a counter;
+//! - no task is started per message. Every queue has a bound, a defined behaviour at the bound, and a counter;
 //! - a failed write or sync ends the process.
 //!
 //! Absent on purpose: forwarding to other leaders, permission rules (channel workers have them), retries (only callers know whether a repetition is
 //! safe).
 
-pub mod answer;
 pub mod append;
 pub mod backup;
 pub mod browse;
@@ -29,18 +28,19 @@ pub mod engine;
 pub mod error;
 pub mod fault;
 mod files;
-pub mod home;
-pub mod host;
+mod health_report;
 pub mod ids;
 pub mod limits;
+pub mod maintenance;
 pub mod memory;
 pub mod metrics;
 pub mod node;
 pub mod peer;
-pub mod readers;
+pub mod read_counts;
+pub mod response;
 pub mod retention;
 pub mod rpc;
 pub mod service;
+pub mod serving_node;
 pub mod shard;
-mod tell;
-pub mod upkeep;
+pub mod table_host;

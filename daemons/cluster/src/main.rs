@@ -23,7 +23,7 @@ fn main() -> ExitCode {
             writeln!(std::io::stdout(), "{}", wk_types::features::NEWEST).unwrap_or_default();
             return ExitCode::SUCCESS;
         }
-        let file = cli.args.config.clone();
-        wk_lifecycle::run(wk_cluster::service::SPEC, &cli.args, |context| wk_cluster::service::run(context, file))
+        let config_file = cli.args.config.clone();
+        wk_lifecycle::run(wk_cluster::service::SPEC, &cli.args, |context| wk_cluster::service::run(context, config_file))
     })
 }

@@ -6,30 +6,30 @@ use wk_proto::cluster::v1::NodesReply;
 use wk_telemetry::{CounterVec, GaugeVec, Histogram, IntCounter, IntGauge, Metrics as Registry};
 
 /// Upper bounds of the propose histograms. Unit: ms, as the existing dashboards expect.
-const LATENCY_MS: &[f64] = &[0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 125.0, 250.0, 500.0, 1000.0, 2500.0, 5000.0];
+const LATENCY_BUCKETS_MS: &[f64] = &[0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 125.0, 250.0, 500.0, 1000.0, 2500.0, 5000.0];
 /// Upper bounds of batch sizes.
-const SIZES: &[f64] = &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0];
+const SIZE_BUCKETS: &[f64] = &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0];
 /// Latency that separates the counters of slow and fast proposals. Source: `docs/protocol/metrics.md` §3.
-const SLOW: Duration = Duration::from_millis(500);
+const SLOW_PROPOSAL: Duration = Duration::from_millis(500);
 
-/// Reasons of refused work, in the order of [`Refused`].
-const REFUSED: [&str; 6] = ["queue", "disk", "fenced", "invalid", "reader", "stall"];
+/// Reasons of refused work, in the order of [`RefusalReason`].
+const REFUSAL_LABELS: [&str; 6] = ["queue", "disk", "fenced", "invalid", "reader", "stall"];
 
-/// Reason why work was refused: the index into [`REFUSED`].
+/// Reason why work was refused: the index into [`REFUSAL_LABELS`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Refused {
+pub enum RefusalReason {
     /// The queue of a channel group is full.
-    Queue = 0,
+    QueueFull = 0,
     /// The disk is nearly full.
-    Disk = 1,
+    DiskFull = 1,
     /// The sender does not own the bucket any more.
     Fenced = 2,
     /// The request is invalid.
     Invalid = 3,
     /// Too many reads wait.
-    Reader = 4,
+    ReadersBusy = 4,
     /// The compaction of the state database is behind.
-    Stall = 5,
+    WriteStall = 5,
 }
 
 /// Metrics of the proposals of one kind of group.
@@ -39,19 +39,19 @@ pub struct ProposeMetrics {
     failed: IntCounter,
     latency_ms: Histogram,
     /// Number of proposals that took longer than 500 ms, and of all others.
-    split: Option<(IntCounter, IntCounter)>,
+    slow_and_fast: Option<(IntCounter, IntCounter)>,
 }
 
 impl ProposeMetrics {
     /// Records the end of a proposal.
-    pub fn ended(&self, took: Duration, ok: bool) {
+    pub fn record(&self, elapsed: Duration, ok: bool) {
         self.count.inc();
         if !ok {
             self.failed.inc();
         }
-        self.latency_ms.observe(took.as_secs_f64() * 1000.0);
-        if let Some((over, under)) = &self.split {
-            if took > SLOW { over.inc() } else { under.inc() }
+        self.latency_ms.observe(elapsed.as_secs_f64() * 1000.0);
+        if let Some((slow, fast)) = &self.slow_and_fast {
+            if elapsed > SLOW_PROPOSAL { slow.inc() } else { fast.inc() }
         }
     }
 }
@@ -61,37 +61,45 @@ impl ProposeMetrics {
 pub struct ApplyMetrics {
     entries: IntCounter,
     bytes: IntCounter,
-    batch: Histogram,
+    batch_entries: Histogram,
 }
 
 impl ApplyMetrics {
     /// Records a batch of applied entries.
-    pub fn applied(&self, entries: usize, bytes: usize) {
+    pub fn record(&self, entries: usize, bytes: usize) {
         self.entries.inc_by(entries as u64);
         self.bytes.inc_by(bytes as u64);
         if entries > 0 {
-            self.batch.observe(f64::from(u32::try_from(entries).unwrap_or(u32::MAX)));
+            self.batch_entries.observe(f64::from(u32::try_from(entries).unwrap_or(u32::MAX)));
         }
     }
 
     /// Metrics that are not published, for tests of a state machine alone.
-    pub fn detached() -> Self {
-        Self::slot(&Registry::new())
+    pub fn unregistered() -> Self {
+        Self::for_slot_groups(&Registry::new())
     }
 
-    fn slot(registry: &Registry) -> Self {
+    fn for_slot_groups(registry: &Registry) -> Self {
         Self {
             entries: registry.counter("wk_cluster_slot_apply_entries_total", "Entries with metadata that were applied."),
             bytes: registry.counter("wk_cluster_slot_apply_bytes_total", "Bytes of rows written by entries with metadata."),
-            batch: registry.histogram("wk_cluster_slot_apply_batch_entries", "Entries with metadata applied together.", SIZES),
+            batch_entries: registry.histogram(
+                "wk_cluster_slot_apply_batch_entries",
+                "Entries with metadata applied together.",
+                SIZE_BUCKETS,
+            ),
         }
     }
 
-    fn channel(registry: &Registry) -> Self {
+    fn for_channel_groups(registry: &Registry) -> Self {
         Self {
             entries: registry.counter("wk_cluster_channel_apply_entries_total", "Entries with messages that were applied."),
             bytes: registry.counter("wk_cluster_channel_apply_bytes_total", "Bytes of rows written by entries with messages."),
-            batch: registry.histogram("wk_cluster_channel_apply_batch_entries", "Entries with messages applied together.", SIZES),
+            batch_entries: registry.histogram(
+                "wk_cluster_channel_apply_batch_entries",
+                "Entries with messages applied together.",
+                SIZE_BUCKETS,
+            ),
         }
     }
 }
@@ -131,42 +139,47 @@ pub struct StoreMetrics {
 /// Metrics of removed messages.
 #[derive(Debug, Clone)]
 pub struct RetentionMetrics {
-    /// Removed messages, by `retention::removal::Why`.
+    /// Removed messages, by `retention::removal::RemovalReason`.
     pub removed: CounterVec,
     /// Disk space that removed messages still use. Unit: bytes.
-    pub owed_bytes: IntGauge,
+    pub reclaimable_bytes: IntGauge,
     /// Bytes of files that were rewritten to free this space.
     pub rewritten_bytes: IntCounter,
     /// 1 while limits remove nothing because the clock may be wrong.
-    pub clock_doubtful: IntGauge,
+    pub clock_suspect: IntGauge,
 }
 
 /// Metrics of the cluster as a whole, as this node sees it.
 #[derive(Debug, Clone)]
 pub struct ClusterMetrics {
     /// Number of nodes that may fail. -1: nothing can be stored.
-    spare: IntGauge,
-    /// Problems in the cluster, by [`TROUBLES`].
-    troubles: GaugeVec,
+    spare_nodes: IntGauge,
+    /// Problems in the cluster, by [`PROBLEM_LABELS`].
+    problems: GaugeVec,
 }
 
 /// Kinds of trouble, in the order of `TroubleKind`.
-const TROUBLES: [&str; 7] = ["away", "lacks", "cannot_store", "no_clients", "process", "waits", "cut"];
+const PROBLEM_LABELS: [&str; 7] = ["away", "lacks", "cannot_store", "no_clients", "process", "waits", "cut"];
 
 impl ClusterMetrics {
     fn new(registry: &Registry) -> Self {
         Self {
-            spare: registry.gauge("wk_cluster_spare_nodes", "Nodes that may fail while messages go on; -1: nothing is stored now."),
-            troubles: registry.gauge_vec("wk_cluster_troubles", "What is wrong with nodes of the cluster, by kind.", "kind", &TROUBLES),
+            spare_nodes: registry.gauge("wk_cluster_spare_nodes", "Nodes that may fail while messages go on; -1: nothing is stored now."),
+            problems: registry.gauge_vec(
+                "wk_cluster_troubles",
+                "What is wrong with nodes of the cluster, by kind.",
+                "kind",
+                &PROBLEM_LABELS,
+            ),
         }
     }
 
     /// Publishes the state of the cluster.
-    pub fn show(&self, reply: &NodesReply) {
-        self.spare.set(if reply.nothing_stored.is_empty() { reply.may_fail.into() } else { -1 });
-        for (at, _) in TROUBLES.iter().enumerate() {
-            let of_kind = reply.troubles.iter().filter(|trouble| usize::try_from(trouble.kind).is_ok_and(|kind| kind == at + 1));
-            self.troubles.at(at).set(i64::try_from(of_kind.count()).unwrap_or(i64::MAX));
+    pub fn update(&self, reply: &NodesReply) {
+        self.spare_nodes.set(if reply.nothing_stored.is_empty() { reply.may_fail.into() } else { -1 });
+        for (index, _) in PROBLEM_LABELS.iter().enumerate() {
+            let of_kind = reply.troubles.iter().filter(|problem| usize::try_from(problem.kind).is_ok_and(|kind| kind == index + 1));
+            self.problems.at(index).set(i64::try_from(of_kind.count()).unwrap_or(i64::MAX));
         }
     }
 }
@@ -185,7 +198,7 @@ pub struct Metrics {
     /// Open channel groups.
     pub channel_active: IntGauge,
     /// Messages that were stored.
-    pub messages: IntCounter,
+    pub messages_stored: IntCounter,
     /// Messages that were not stored again, because they were duplicates.
     pub duplicates: IntCounter,
     /// Messages per entry of a channel group.
@@ -194,18 +207,18 @@ pub struct Metrics {
     pub queue_messages: IntGauge,
     /// Requests by kind, in the order of [`REQUEST_KINDS`].
     pub requests: CounterVec,
-    /// Requests in flight, by [`OPEN_KINDS`].
-    pub requests_open: GaugeVec,
-    /// Refused work by [`Refused`].
+    /// Requests in flight, by [`IN_FLIGHT_KINDS`].
+    pub requests_in_flight: GaugeVec,
+    /// Refused work by [`RefusalReason`].
     pub refused: CounterVec,
     /// Message ids that were given out.
-    pub ids: IntCounter,
+    pub ids_issued: IntCounter,
     /// Groups this node leads, by kind: node, slot, channel.
     pub leaders: GaugeVec,
     /// Removed messages and their disk space.
     pub retention: RetentionMetrics,
     /// Time of the last backup that its caller has stored. 0: there is none. Unit: s since 1970.
-    pub backup: IntGauge,
+    pub last_backup_time: IntGauge,
     /// Log writer and databases.
     pub store: StoreMetrics,
     /// State of the cluster.
@@ -246,17 +259,17 @@ pub const REQUEST_KINDS: [&str; 29] = [
 ];
 
 /// Kinds of requests in flight. A shutdown waits for writes. It does not wait for other requests, because a long poll may not end by itself.
-pub const OPEN_KINDS: [&str; 2] = ["write", "other"];
+pub const IN_FLIGHT_KINDS: [&str; 2] = ["write", "other"];
 
 impl Metrics {
     /// Number of appends and proposals in flight.
-    pub fn writes_open(&self) -> &IntGauge {
-        self.requests_open.at(0)
+    pub fn writes_in_flight(&self) -> &IntGauge {
+        self.requests_in_flight.at(0)
     }
 
     /// Number of all other requests in flight.
-    pub fn others_open(&self) -> &IntGauge {
-        self.requests_open.at(1)
+    pub fn others_in_flight(&self) -> &IntGauge {
+        self.requests_in_flight.at(1)
     }
 
     pub fn register(registry: &Registry) -> Self {
@@ -264,32 +277,42 @@ impl Metrics {
             slot_propose: ProposeMetrics {
                 count: registry.counter("wk_cluster_slot_propose_total", "Changes of metadata that were proposed."),
                 failed: registry.counter("wk_cluster_slot_propose_failed_total", "Changes of metadata that failed."),
-                latency_ms: registry.histogram("cluster_slot_propose_latency", "Time of a change of metadata. Unit: ms.", LATENCY_MS),
-                split: None,
+                latency_ms: registry.histogram(
+                    "cluster_slot_propose_latency",
+                    "Time of a change of metadata. Unit: ms.",
+                    LATENCY_BUCKETS_MS,
+                ),
+                slow_and_fast: None,
             },
             channel_propose: Self::channel_propose(registry),
-            slot_apply: ApplyMetrics::slot(registry),
-            channel_apply: ApplyMetrics::channel(registry),
+            slot_apply: ApplyMetrics::for_slot_groups(registry),
+            channel_apply: ApplyMetrics::for_channel_groups(registry),
             channel_active: registry.gauge("cluster_channel_active_count", "Raft groups for messages that are open."),
-            messages: registry.counter("wk_cluster_messages_stored_total", "Messages that were stored."),
+            messages_stored: registry.counter("wk_cluster_messages_stored_total", "Messages that were stored."),
             duplicates: registry
                 .counter("wk_cluster_messages_duplicate_total", "Messages that were not stored again, because they were known."),
-            entry_messages: registry.histogram("wk_cluster_entry_messages", "Messages that share an entry and its sync.", SIZES),
+            entry_messages: registry.histogram("wk_cluster_entry_messages", "Messages that share an entry and its sync.", SIZE_BUCKETS),
             queue_messages: registry.gauge("wk_cluster_append_queue_messages", "Messages that wait to be proposed."),
             requests: registry.counter_vec("wk_cluster_requests_total", "Requests of other daemons, by kind.", "kind", &REQUEST_KINDS),
-            requests_open: registry.gauge_vec("wk_cluster_requests_open", "Requests that are not answered yet.", "kind", &OPEN_KINDS),
-            refused: registry.counter_vec("wk_cluster_refused_total", "Requests refused, by reason.", "reason", &REFUSED),
-            ids: registry.counter("wk_cluster_ids_total", "Message ids that gateway and api have made."),
+            requests_in_flight: registry.gauge_vec(
+                "wk_cluster_requests_open",
+                "Requests that are not answered yet.",
+                "kind",
+                &IN_FLIGHT_KINDS,
+            ),
+            refused: registry.counter_vec("wk_cluster_refused_total", "Requests refused, by reason.", "reason", &REFUSAL_LABELS),
+            ids_issued: registry.counter("wk_cluster_ids_total", "Message ids that gateway and api have made."),
             leaders: registry.gauge_vec("wk_cluster_group_leaders", "Raft groups led by this node.", "kind", &["node", "slot", "channel"]),
             retention: RetentionMetrics {
                 removed: registry.counter_vec("wk_cluster_messages_removed_total", "Messages removed.", "why", &["limit", "request"]),
-                owed_bytes: registry.gauge("wk_cluster_reclaim_owed_bytes", "Bytes that removed messages still take on disk."),
+                reclaimable_bytes: registry.gauge("wk_cluster_reclaim_owed_bytes", "Bytes that removed messages still take on disk."),
                 rewritten_bytes: registry
                     .counter("wk_cluster_reclaim_rewritten_bytes_total", "Bytes of files rewritten to free disk space."),
-                clock_doubtful: registry
+                clock_suspect: registry
                     .gauge("wk_cluster_retention_clock_doubtful", "1 while limits remove nothing, because the clock may be wrong."),
             },
-            backup: registry.gauge("wk_cluster_backup_seconds", "Time of the last whole backup since 1970; 0: there is none. Unit: s."),
+            last_backup_time: registry
+                .gauge("wk_cluster_backup_seconds", "Time of the last whole backup since 1970; 0: there is none. Unit: s."),
             store: Self::store(registry),
             cluster: ClusterMetrics::new(registry),
         }
@@ -302,9 +325,9 @@ impl Metrics {
             latency_ms: registry.histogram(
                 "cluster_channel_propose_latency",
                 "Time from the proposal of messages to their storage. Unit: ms.",
-                LATENCY_MS,
+                LATENCY_BUCKETS_MS,
             ),
-            split: Some((
+            slow_and_fast: Some((
                 registry.counter("cluster_channel_propose_latency_over_500ms_total", "Entries with messages that took over 500 ms."),
                 registry.counter("cluster_channel_propose_latency_under_500ms_total", "Entries with messages that took 500 ms at most."),
             )),
@@ -332,7 +355,7 @@ impl Metrics {
     }
 
     /// Counts refused work.
-    pub fn refuse(&self, why: Refused) {
-        self.refused.at(why as usize).inc();
+    pub fn count_refusal(&self, reason: RefusalReason) {
+        self.refused.at(reason as usize).inc();
     }
 }

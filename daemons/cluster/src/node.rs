@@ -1,45 +1,45 @@
 //! The node: its identity, the node group, the groups of each bucket, the members of the cluster, and the first start after a restore.
 
+pub mod empty_folder;
 pub mod identity;
-mod lacks;
-pub mod machine;
-pub(crate) mod opening;
-pub mod restored;
+mod lost_entries;
+pub mod restore;
 pub mod shards;
 pub mod snapshot;
-pub mod vacant;
+pub(crate) mod startup;
+pub mod state_machine;
 
-pub mod around;
+mod client_admission;
 pub mod clocks;
-mod company;
+pub mod failover;
 pub mod members;
-pub mod steward;
-pub mod takeover;
-pub(crate) mod troubles;
+pub(crate) mod process_problems;
+pub mod reconciler;
+pub mod remote_processes;
 
+pub use failover::Failover;
 pub use identity::{DataLock, Identity, IdentityError};
-pub use machine::{Layout, NodeMachine, SharedLayout, describe};
 pub use members::{Member, Members};
+pub use reconciler::Reconciler;
 pub use shards::Shards;
-pub use steward::Steward;
-pub use takeover::Takeover;
+pub use state_machine::{ClusterState, Layout, NodeStateMachine, describe_command};
 
 use wk_store::GroupId;
 use wk_types::Bucket;
 
 /// Raft group of a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct GroupPlace {
+pub struct GroupPlacement {
     pub group: GroupId,
     /// Shard that the group serves.
     pub shard: u16,
-    pub shards: u16,
+    pub shard_count: u16,
 }
 
-impl GroupPlace {
+impl GroupPlacement {
     /// Buckets of the shard.
     pub fn buckets(self) -> impl Iterator<Item = Bucket> {
-        Bucket::all().skip(usize::from(self.shard)).step_by(usize::from(self.shards))
+        Bucket::all().skip(usize::from(self.shard)).step_by(usize::from(self.shard_count))
     }
 }
 

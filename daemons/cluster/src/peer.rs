@@ -1,12 +1,12 @@
 //! Connections to other nodes of the cluster, and the traffic on them (`docs/cluster.md` §13).
 //!
 //! Parts:
-//! - [`frame`]: frames as bytes; [`secure`]: encryption; [`hello`]: handshake, which admits only nodes of this cluster;
-//! - [`raft`]: client side of consensus; [`serve`]: server side; [`copy`]: copies of groups;
+//! - [`frame`]: frames as bytes; [`tls`]: encryption; [`handshake`]: admits only nodes of this cluster;
+//! - [`client`]: client side of consensus; [`server`]: server side; [`snapshot`]: snapshots of groups;
 //! - [`tunnel`]: connections to processes on other nodes; [`processes`]: lists of these processes;
-//! - [`links`]: the thread and the shared state; [`dial`]: outgoing connections; [`door`]: incoming connections; [`join`]: joining a cluster;
-//! - pure decisions: [`state`] (reachability of nodes), [`places`] (their addresses), [`alike`] (differing settings);
-//! - [`twin`]: two machines with the same node number.
+//! - [`links`]: the thread and the shared state; [`dialer`]: outgoing connections; [`acceptor`]: incoming connections; [`join`]: joining a cluster;
+//! - pure decisions: [`tracker`] (reachability of nodes), [`address_book`] (their addresses), [`shared_settings`] (differing settings);
+//! - [`duplicate_node`]: two machines with the same node id.
 //!
 //! Everything except the tunnels runs on one thread, which is separate from requests and raft groups, so that they never delay a heartbeat. A single
 //! node starts none of this.
@@ -14,29 +14,29 @@
 //! Invariants:
 //! - nothing but the handshake is read from a connection before its other side has authenticated itself;
 //! - a new connection from a node first closes the older connection from that node;
-//! - each copy of a group has its own connection, so it never delays a heartbeat.
+//! - each snapshot has its own connection, so it never delays a heartbeat.
 
-mod alike;
-mod copy;
-mod dial;
-mod door;
+mod acceptor;
+mod address_book;
+mod client;
+#[cfg(test)]
+mod compat_tests;
+mod dialer;
+mod duplicate_node;
 mod frame;
-pub mod hello;
+pub mod handshake;
 pub mod join;
 pub mod links;
-mod places;
 pub mod processes;
-mod raft;
-#[cfg(test)]
-mod recorded;
-mod secure;
-mod serve;
-pub mod state;
+mod server;
+mod shared_settings;
+mod snapshot;
+mod tls;
+pub mod tracker;
 pub mod tunnel;
-mod twin;
 
-pub use alike::Told;
-pub use links::{Desk, Links, Neighbour, Settings};
-pub use processes::Processes;
-pub use state::{Seen, State};
-pub use tunnel::Far;
+pub use links::{LinkSettings, Links, PeerAddress, PeerHandler};
+pub use processes::ProcessDirectory;
+pub use shared_settings::ReportedMismatches;
+pub use tracker::{PeerStatus, PeerTracker};
+pub use tunnel::RemoteProcessId;

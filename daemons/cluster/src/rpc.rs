@@ -3,11 +3,11 @@
 pub mod admin;
 pub mod data;
 mod edit;
+mod health;
 mod import;
-mod log;
 pub mod nodes;
-mod outlook;
 mod propose;
+mod raft_log;
 mod reads;
 
-pub use data::{DataService, Dispatch};
+pub use data::{DataService, Dispatcher};

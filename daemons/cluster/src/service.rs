@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use tokio::time::sleep;
-use wk_lifecycle::{Context, Exit, Failure, InFlight, OrExit, Spec};
+use wk_lifecycle::{Context, DaemonSpec, Exit, Failure, InFlight, OrExit};
 use wk_raft::Groups;
 use wk_rpc::TableWatch;
 use wk_rpc::clock::unix_ms;
@@ -13,15 +13,15 @@ use wk_types::Daemon;
 
 use crate::config::Config;
 use crate::engine::{Engine, OpenError, Stage};
-use crate::home;
-use crate::host::Hosting;
-use crate::limits::{DIFFER_WITHIN, STATE_EVERY};
+use crate::health_report::report_loop;
+use crate::limits::{DIVERGENCE_RESET_DELAY, PEER_STATE_INTERVAL};
 use crate::metrics::Metrics;
-use crate::node::restored::RestoreError;
-use crate::node::{IdentityError, Takeover, opening};
+use crate::node::restore::RestoreError;
+use crate::node::{Failover, IdentityError, startup};
 use crate::peer::join::JoinError;
-use crate::retention::Settings;
-use crate::tell::tell;
+use crate::retention::RetentionSettings;
+use crate::serving_node;
+use crate::table_host::TableServer;
 
 /// Names of the health components.
 pub(crate) const COMPONENTS: [&str; 8] = [
@@ -31,120 +31,120 @@ pub(crate) const COMPONENTS: [&str; 8] = [
     "wk.cluster.channel_raft",
     "wk.cluster.ids",
     "wk.cluster.ingress",
-    ROOM,
-    MAJORITY,
+    DISK_SPACE_COMPONENT,
+    MAJORITY_COMPONENT,
 ];
 /// Health component: whether there is disk space for messages.
-pub(crate) const ROOM: &str = "wk.cluster.room";
+pub(crate) const DISK_SPACE_COMPONENT: &str = "wk.cluster.room";
 /// Health component: whether clients of this node are served. `/readyz` asks for it by this name.
-pub(crate) const MAJORITY: &str = "wk.cluster.majority";
+pub(crate) const MAJORITY_COMPONENT: &str = "wk.cluster.majority";
 
 /// Environment variable in which the supervisor passes the path of the configuration file.
-const FILE_ENV: &str = "WK_CONFIG_FILE";
+const CONFIG_FILE_ENV: &str = "WK_CONFIG_FILE";
 
 /// Name and health components of this program.
-pub const SPEC: Spec = Spec { daemon: Daemon::Cluster, components: &COMPONENTS };
+pub const SPEC: DaemonSpec = DaemonSpec { daemon: Daemon::Cluster, components: &COMPONENTS };
 
-/// Runs the daemon until it has drained. `file`: path of the configuration file; `None`: it is in `WK_CONFIG_FILE`, or there is no file.
+/// Runs the daemon until it has drained. `config_file`: path of the configuration file; `None`: it is in `WK_CONFIG_FILE`, or there is no file.
 ///
 /// # Errors
 /// [`Failure`] with the exit code: 75 when the data folder is in use, 78 when data are missing or do not fit the configuration, otherwise 1.
-pub async fn run(context: Context, file: Option<PathBuf>) -> Result<(), Failure> {
-    let (mode, env) = (context.config().mode, wk_config::Env::process());
+pub async fn run(context: Context, config_file: Option<PathBuf>) -> Result<(), Failure> {
+    let (mode, env) = (context.config().mode, wk_config::Env::from_process());
     let config = Config::from_file(context.config());
-    let raise_after = crate::fault::raise_after(mode, &env).unwrap_or(config.raise_after);
-    let hour = crate::fault::retention_hour(mode, &env).unwrap_or(config.retention.hour);
-    let config = Config { retention: Settings { hour, ..config.retention }, ..config };
-    let mut config = Config { write_delay: crate::fault::write_delay(mode, &env), raise_after, ..config };
-    config.beside.file = file.or_else(|| env.get(FILE_ENV).map(PathBuf::from));
+    let feature_raise_delay = crate::fault::feature_raise_delay(mode, &env).unwrap_or(config.feature_raise_delay);
+    let min_age = crate::fault::retention_hour(mode, &env).unwrap_or(config.retention.min_age);
+    let config = Config { retention: RetentionSettings { min_age, ..config.retention }, ..config };
+    let mut config = Config { write_delay: crate::fault::write_delay(mode, &env), feature_raise_delay, ..config };
+    config.backup_files.config_file = config_file.or_else(|| env.get(CONFIG_FILE_ENV).map(PathBuf::from));
     if let Err(problems) = config.validate(context.config()) {
         let text: Vec<String> = problems.iter().map(ToString::to_string).collect();
         return Err(Failure::new(Exit::BadConfig, text.join("; ")));
     }
     let metrics = Metrics::register(context.metrics());
-    let waiting = opening::Waiting::new(&context);
-    let reached = |stage: Stage| {
+    let wait_status = startup::WaitStatus::new(&context);
+    let on_stage = |stage: Stage| {
         let name = match stage {
-            Stage::Waits(why) => return waiting.tell(why),
-            Stage::Ingress => COMPONENTS[5],
+            Stage::Waiting(reason) => return wait_status.set_reason(reason),
+            Stage::PeerPort => COMPONENTS[5],
             Stage::Store => COMPONENTS[0],
             Stage::NodeRaft => COMPONENTS[1],
             Stage::SlotRaft => COMPONENTS[2],
             Stage::ChannelRaft => COMPONENTS[3],
-            Stage::Ids => COMPONENTS[4],
+            Stage::MessageIds => COMPONENTS[4],
         };
-        waiting.tell(String::new());
-        context.component(name).serving();
+        wait_status.set_reason(String::new());
+        context.component(name).set_serving();
     };
-    let engine = match opening::open(&context, &config, &waiting, || Engine::open(&config, &metrics, &reached)).await {
+    let engine = match startup::open(&context, &config, &wait_status, || Engine::open(&config, &metrics, &on_stage)).await {
         Ok(engine) => Arc::new(engine),
-        Err(error) => return not_open(error),
+        Err(error) => return map_open_error(error),
     };
-    let differ = replace_copies(engine.dispatch().shards.groups().clone());
+    let diverged = discard_diverged_replicas(engine.dispatch().shards.groups().clone());
     // Cancel-safe: in both cases the process ends.
     tokio::select! {
-        ended = Box::pin(serve(&context, engine, &metrics, &waiting)) => ended,
-        why = differ => Err(Failure::new(Exit::Temporary, why)),
+        result = Box::pin(serve(&context, engine, &metrics, &wait_status)) => result,
+        reason = diverged => Err(Failure::new(Exit::Temporary, reason)),
     }
 }
 
-/// Waits until this node is found to have data that the other nodes have lost. Then discards this node's copies of these groups, and returns the
+/// Waits until this node is found to have data that the other nodes have lost. Then discards this node's replicas of these groups, and returns the
 /// reason for the exit. The next process copies the data of the other nodes.
-async fn replace_copies(groups: Groups) -> String {
-    while !groups.any_differs() {
-        sleep(STATE_EVERY).await;
+async fn discard_diverged_replicas(groups: Groups) -> String {
+    while !groups.any_diverged() {
+        sleep(PEER_STATE_INTERVAL).await;
     }
     // Give the other groups time to detect the same problem, so that all affected groups are discarded together.
-    sleep(DIFFER_WITHIN).await;
-    match groups.give_up(unix_ms()).await {
+    sleep(DIVERGENCE_RESET_DELAY).await;
+    match groups.abandon_diverged(unix_ms()).await {
         Ok(()) => "this node has data that the others have lost: it begins anew, and takes whole copies of theirs".to_owned(),
         Err(err) => format!("this node has data that the others have lost, and cannot note it: {err}"),
     }
 }
 
 /// Serves the other daemons until this one has drained.
-async fn serve(context: &Context, engine: Arc<Engine>, metrics: &Metrics, waiting: &opening::Waiting) -> Result<(), Failure> {
-    feel_threads(context, &engine);
-    let open = metrics.writes_open().clone();
-    context.set_in_flight_source(move || InFlight { unsettled: u64::try_from(open.get()).unwrap_or(0), ..InFlight::default() });
+async fn serve(context: &Context, engine: Arc<Engine>, metrics: &Metrics, wait_status: &startup::WaitStatus) -> Result<(), Failure> {
+    register_liveness_probe(context, &engine);
+    let open_writes = metrics.writes_in_flight().clone();
+    context.set_in_flight_source(move || InFlight { unsettled: u64::try_from(open_writes.get()).unwrap_or(0), ..InFlight::default() });
 
     let shutdown = context.shutdown_token();
     let table = wk_rpc::table::watch(context.runtime_dir().join(NODE_SOCKET), &context.instance().to_string(), 0);
     engine.connect_processes(context.runtime_dir().to_owned());
-    home::follow(context, engine.takeover(), |why| waiting.tell(why)).await.or_exit(Exit::Failed)?;
-    if let Some(takeover) = engine.takeover().cloned() {
-        context.tasks().spawn(shutdown.clone().run_until_cancelled_owned(leave_with_node(table.clone(), takeover)));
+    serving_node::maintain_lease_file(context, engine.failover(), |reason| wait_status.set_reason(reason)).await.or_exit(Exit::Failed)?;
+    if let Some(failover) = engine.failover().cloned() {
+        context.tasks().spawn(shutdown.clone().run_until_cancelled_owned(fail_over_on_node_stop(table.clone(), failover)));
     }
     let routes = engine.routes();
-    let ending = {
+    let on_shutdown = {
         let engine = Arc::clone(&engine);
         let shutdown = shutdown.clone();
         let context = context.clone();
         async move {
             shutdown.cancelled().await;
-            if let Some(takeover) = engine.takeover() {
-                home::announce_stop(&context, takeover, stops(&table.get())).await;
+            if let Some(failover) = engine.failover() {
+                serving_node::announce_stop(&context, failover, is_node_stopping(&table.get())).await;
             }
             engine.stop_streams().await;
         }
     };
     // Without the supervisor, under native systemd units, this process hosts the node table. The lock on the data folder ensures that no other
     // process hosts it.
-    let hosting = context.native().then(|| Hosting::open(context)).transpose().or_exit(Exit::Temporary)?;
-    let hosted = async {
-        match hosting {
-            Some(hosting) => hosting.serve(shutdown.clone()).await.or_exit(Exit::Failed),
+    let table_host = context.is_systemd_native().then(|| TableServer::open(context)).transpose().or_exit(Exit::Temporary)?;
+    let serve_table = async {
+        match table_host {
+            Some(table_host) => table_host.serve(shutdown.clone()).await.or_exit(Exit::Failed),
             None => Ok(()),
         }
     };
-    context.ready();
+    context.set_ready();
     let refusal = engine.dispatch().appender.gate().subscribe();
-    context.tasks().spawn(tell(context.clone(), engine.nodes().clone(), refusal, metrics.cluster.clone()));
-    let linked = async { context.serve_link(routes, ending).await.or_exit(Exit::Failed) };
-    tokio::try_join!(linked, hosted)?;
+    context.tasks().spawn(report_loop(context.clone(), engine.nodes().clone(), refusal, metrics.cluster.clone()));
+    let serve_link = async { context.serve_link(routes, on_shutdown).await.or_exit(Exit::Failed) };
+    tokio::try_join!(serve_link, serve_table)?;
     tracing::info!("neighbours are gone, closing the node");
     // The final flush of acknowledged data is not subject to the drain timeout, because the disk may be slow.
-    context.closing();
+    context.set_flushing();
     match Arc::try_unwrap(engine) {
         Ok(engine) => engine.close().await.or_exit(Exit::Failed),
         // Impossible: the server has ended and its future is dropped, so nothing else holds the engine.
@@ -153,55 +153,55 @@ async fn serve(context: &Context, engine: Arc<Engine>, metrics: &Metrics, waitin
 }
 
 /// Lets another node take over as soon as the whole node begins to stop.
-async fn leave_with_node(mut table: TableWatch, takeover: Takeover) {
+async fn fail_over_on_node_stop(mut table: TableWatch, failover: Failover) {
     table.wait_for(|table| table.quiescing.then_some(())).await;
-    takeover.leave();
+    failover.begin_leaving();
 }
 
 /// Whether the whole node stops, and not only the cluster daemon.
-fn stops(table: &Table) -> bool {
-    let others = table.instances().any(|row| row.name.daemon != Daemon::Cluster && row.dialable());
-    table.quiescing || (table.epoch > 0 && !others)
+fn is_node_stopping(table: &Table) -> bool {
+    let has_other_daemons = table.instances().any(|row| row.name.daemon != Daemon::Cluster && row.is_dialable());
+    table.quiescing || (table.epoch > 0 && !has_other_daemons)
 }
 
 /// Reports this daemon as alive only while the threads of its groups respond.
-fn feel_threads(context: &Context, engine: &Engine) {
-    let pulse = engine.dispatch().shards.groups().pulse();
-    context.set_live_source(move || {
-        let pulse = pulse.clone();
-        async move { pulse.felt().await }
+fn register_liveness_probe(context: &Context, engine: &Engine) {
+    let probe = engine.dispatch().shards.groups().thread_probe();
+    context.set_liveness_check(move || {
+        let probe = probe.clone();
+        async move { probe.ping().await }
     });
 }
 
 /// Result of a start that did not open the node.
-fn not_open(error: OpenError) -> Result<(), Failure> {
+fn map_open_error(error: OpenError) -> Result<(), Failure> {
     match error {
         // The process was asked to stop while it waited for other nodes.
-        OpenError::Left => Ok(()),
-        error => Err(Failure::new(exit_of(&error), error)),
+        OpenError::Cancelled => Ok(()),
+        error => Err(Failure::new(exit_code_for(&error), error)),
     }
 }
 
 /// Exit code of a start that failed.
-fn exit_of(error: &OpenError) -> Exit {
+fn exit_code_for(error: &OpenError) -> Exit {
     match error {
         // A later start may succeed: the cause can go away without an operator.
         OpenError::Identity(IdentityError::Locked { .. })
-        | OpenError::Restore(RestoreError::Clock { .. })
-        | OpenError::Port { .. } => Exit::Temporary,
-        OpenError::Identity(IdentityError::Foreign { .. } | IdentityError::Damaged { .. } | IdentityError::Missing { .. })
-        | OpenError::SlotGroups { .. }
-        | OpenError::Features { .. }
-        | OpenError::MixedUp { .. }
-        | OpenError::Join(JoinError::Refused { .. } | JoinError::Itself { .. })
-        | OpenError::Elsewhere { .. }
-        | OpenError::Vacant(_)
-        | OpenError::Unnamed
-        | OpenError::TakenOut { .. }
-        | OpenError::Store(wk_store::OpenError::Format { .. })
-        | OpenError::Restore(RestoreError::Settings { .. } | RestoreError::Log { .. } | RestoreError::State { .. })
+        | OpenError::Restore(RestoreError::ClockBehind { .. })
+        | OpenError::PeerPort { .. } => Exit::Temporary,
+        OpenError::Identity(IdentityError::WrongNode { .. } | IdentityError::Damaged { .. } | IdentityError::Missing { .. })
+        | OpenError::SlotGroupCount { .. }
+        | OpenError::UnsupportedFeatures { .. }
+        | OpenError::ClusterIdMismatch { .. }
+        | OpenError::Join(JoinError::Refused { .. } | JoinError::SeedIsSelf { .. })
+        | OpenError::ForeignSeed { .. }
+        | OpenError::EmptyFolder(_)
+        | OpenError::MissingPeerConfig
+        | OpenError::NodeRemoved { .. }
+        | OpenError::Store(wk_store::OpenError::FormatMismatch { .. })
+        | OpenError::Restore(RestoreError::MissingSettings { .. } | RestoreError::ForeignLog { .. } | RestoreError::MissingLayout { .. })
         // A restart does not bring the lost data back.
-        | OpenError::Store(wk_store::OpenError::Loss { .. }) => Exit::BadConfig,
+        | OpenError::Store(wk_store::OpenError::LogLoss { .. }) => Exit::BadConfig,
         _ => Exit::Failed,
     }
 }

@@ -1,20 +1,20 @@
 //! Slot groups: users, devices, channel information, member lists, conversations.
 //!
-//! [`ShardMachine`] is the deterministic state of one group. [`read`] answers queries from its rows. [`command`] defines the format of commands in
+//! [`SlotStateMachine`] is the deterministic state of one group. [`read`] answers queries from its rows. [`command`] defines the format of commands in
 //! the raft log, and [`keys`] defines the format of the database keys.
 
 pub mod command;
 pub mod conversation;
-pub mod dead;
-pub mod events;
+pub mod conversation_sync;
+pub mod dead_letters;
 pub mod keys;
-pub mod machine;
-pub mod news;
-pub mod offers;
 mod overlay;
 pub mod read;
-pub mod readers;
+pub mod read_receipts;
 pub mod rows;
 pub mod spool;
+pub mod state_machine;
+pub mod stream_events;
+pub mod unacked_syncs;
 
-pub use machine::ShardMachine;
+pub use state_machine::SlotStateMachine;

@@ -19,41 +19,48 @@ use wk_rpc::clock::monotonic_ms;
 use wk_rpc::status::with_code;
 use wk_types::Incarnation;
 
-use crate::exchange::{Command, Mailbox, Posted, Shared};
 use crate::hubs::Hubs;
-use crate::limits::{CONNECTIONS_MAX, CONNECTIONS_SPARE, INSPECT_MAX};
+use crate::limits::{INSPECT_BATCH_SLOTS, LIST_SPARE_CONNS, LISTED_CONNS_MAX};
+use crate::messages::{Command, Mailbox, MailboxMessage, SharedState};
 use crate::metrics::Metrics;
 use crate::session::Session;
-use crate::traffic::Seen;
+use crate::traffic::ConnStats;
 
 #[derive(Debug, Clone)]
-pub struct Connections {
+pub struct ConnectionsService {
     /// Hubs, which know the sessions.
     pub hubs: Arc<Hubs>,
     /// State shared with the hubs. It has the number of clients.
-    pub shared: Arc<Shared>,
+    pub shared: Arc<SharedState>,
     /// Reactors that have the sockets, by index.
-    pub reactors: Vec<Arc<Mailbox<Posted>>>,
+    pub reactors: Vec<Arc<Mailbox<MailboxMessage>>>,
     /// Counters of SENDs and deliveries.
     pub metrics: Metrics,
     /// Incarnation of this gateway.
     pub incarnation: Incarnation,
 }
 
-impl Connections {
-    /// Scans all connections of a reactor in batches, and passes those that match the request to `first`.
-    async fn look_through(&self, reactor: &Mailbox<Posted>, request: &ConnectionsRequest, first: &Mutex<First>) -> Result<(), Status> {
-        let mut from = Some(0);
-        while let Some(slot) = from {
-            let (tell, told) = oneshot::channel();
-            reactor.post_one(Command::Inspect(slot, tell));
-            let part = told.await.map_err(|_| with_code(Code::NotReady, "the gateway is stopping"))?;
-            from = part.next;
+impl ConnectionsService {
+    /// Scans all connections of a reactor in batches, and passes those that match the request to `top`.
+    async fn scan_reactor(
+        &self,
+        reactor: &Mailbox<MailboxMessage>,
+        request: &ConnectionsRequest,
+        top: &Mutex<TopConns>,
+    ) -> Result<(), Status> {
+        let mut next_slot = Some(0);
+        while let Some(slot) = next_slot {
+            let (tx, rx) = oneshot::channel();
+            reactor.post_one(Command::Inspect(slot, tx));
+            let batch = rx.await.map_err(|_| with_code(Code::NotReady, "the gateway is stopping"))?;
+            next_slot = batch.next_slot;
             {
-                let mut first = first.lock();
-                for seen in part.seen {
-                    if let Some(session) = self.hubs.of(seen.conn).session(seen.conn).filter(|session| is_wanted(&session.uid, request)) {
-                        first.offer(session, seen);
+                let mut top = top.lock();
+                for stats in batch.stats {
+                    if let Some(session) =
+                        self.hubs.for_conn(stats.conn).session(stats.conn).filter(|session| matches_filter(&session.uid, request))
+                    {
+                        top.insert(session, stats);
                     }
                 }
             }
@@ -63,13 +70,14 @@ impl Connections {
     }
 
     /// Builds at most `limit` rows from `found`. Connections that have ended since the scan are skipped.
-    async fn rows(&self, found: Vec<(u64, Seen)>, limit: usize) -> Vec<Connection> {
+    async fn build_rows(&self, found: Vec<(u64, ConnStats)>, limit: usize) -> Vec<Connection> {
         let mut rows = Vec::with_capacity(limit.min(found.len()));
-        for part in found.chunks(INSPECT_MAX) {
+        for chunk in found.chunks(INSPECT_BATCH_SLOTS) {
             {
                 let now_ms = monotonic_ms();
-                let row = |(rank, seen): &(u64, Seen)| Some(row(*rank, self.hubs.of(seen.conn).session(seen.conn)?, seen, now_ms));
-                rows.extend(part.iter().filter_map(row).take(limit - rows.len()));
+                let row =
+                    |(rank, stats): &(u64, ConnStats)| Some(row(*rank, self.hubs.for_conn(stats.conn).session(stats.conn)?, stats, now_ms));
+                rows.extend(chunk.iter().filter_map(row).take(limit - rows.len()));
             }
             yield_now().await;
         }
@@ -78,16 +86,16 @@ impl Connections {
 }
 
 #[tonic::async_trait]
-impl GatewayAdmin for Connections {
+impl GatewayAdmin for ConnectionsService {
     async fn connections(&self, request: Request<ConnectionsRequest>) -> Result<Response<ConnectionsReply>, Status> {
         let request = request.into_inner();
-        let limit = request.limit.min(CONNECTIONS_MAX) as usize;
-        let first = Mutex::new(First::new(request.sort(), request.descending, limit + CONNECTIONS_SPARE));
+        let limit = request.limit.min(LISTED_CONNS_MAX) as usize;
+        let top = Mutex::new(TopConns::new(request.sort(), request.descending, limit + LIST_SPARE_CONNS));
         // With a limit of 0 only the total is requested, so no scan is needed.
         if limit > 0 {
-            try_join_all(self.reactors.iter().map(|reactor| self.look_through(reactor, &request, &first))).await?;
+            try_join_all(self.reactors.iter().map(|reactor| self.scan_reactor(reactor, &request, &top))).await?;
         }
-        let connections = self.rows(first.into_inner().found(), limit).await;
+        let connections = self.build_rows(top.into_inner().into_sorted(), limit).await;
         let (sends, deliveries) = (self.metrics.send.count.get(), self.metrics.recv.count.get());
         let traffic = Some(Traffic { incarnation: self.incarnation, sends, deliveries });
         Ok(Response::new(ConnectionsReply { total: u32::try_from(self.shared.clients()).unwrap_or(u32::MAX), connections, traffic }))
@@ -95,81 +103,81 @@ impl GatewayAdmin for Connections {
 }
 
 /// True when this uid matches the filters of the request.
-fn is_wanted(uid: &str, request: &ConnectionsRequest) -> bool {
-    let behind = request.after.is_empty() || uid > request.after.as_str();
-    behind && uid.starts_with(&request.prefix) && (request.uid.is_empty() || uid.contains(&request.uid))
+fn matches_filter(uid: &str, request: &ConnectionsRequest) -> bool {
+    let is_after_cursor = request.after.is_empty() || uid > request.after.as_str();
+    is_after_cursor && uid.starts_with(&request.prefix) && (request.uid.is_empty() || uid.contains(&request.uid))
 }
 
-/// Keeps the first `most` connections in the sort order, and drops the others.
-struct First {
+/// Keeps the first `capacity` connections in the sort order, and drops the others.
+struct TopConns {
     sort: SortBy,
     /// XORed with rank and connection id. `u64::MAX` reverses their order; 0 keeps it.
-    mask: u64,
-    most: usize,
+    order_mask: u64,
+    capacity: usize,
     /// Sorted by uid (empty unless the list is sorted by user), then by rank, then by connection id. If ranks are equal, the older connection comes
     /// first. In descending order it comes last.
-    kept: BTreeMap<(Box<str>, u64, u64), Seen>,
+    entries: BTreeMap<(Box<str>, u64, u64), ConnStats>,
 }
 
-impl First {
-    fn new(sort: SortBy, descending: bool, most: usize) -> Self {
-        let mask = if descending && sort != SortBy::Uid { u64::MAX } else { 0 };
-        Self { sort, mask, most, kept: BTreeMap::new() }
+impl TopConns {
+    fn new(sort: SortBy, descending: bool, capacity: usize) -> Self {
+        let order_mask = if descending && sort != SortBy::Uid { u64::MAX } else { 0 };
+        Self { sort, order_mask, capacity, entries: BTreeMap::new() }
     }
 
-    fn offer(&mut self, session: &Session, seen: Seen) {
+    fn insert(&mut self, session: &Session, stats: ConnStats) {
         let uid = if self.sort == SortBy::Uid { &*session.uid } else { "" };
-        let key = (uid, rank(self.sort, session, &seen) ^ self.mask, seen.conn.0 ^ self.mask);
-        if self.kept.len() >= self.most {
-            if self.kept.last_key_value().is_none_or(|((uid, rank, conn), _)| key >= (&**uid, *rank, *conn)) {
+        let key = (uid, rank(self.sort, session, &stats) ^ self.order_mask, stats.conn.0 ^ self.order_mask);
+        if self.entries.len() >= self.capacity {
+            if self.entries.last_key_value().is_none_or(|((uid, rank, conn), _)| key >= (&**uid, *rank, *conn)) {
                 return;
             }
-            self.kept.pop_last();
+            self.entries.pop_last();
         }
-        self.kept.insert((uid.into(), key.1, key.2), seen);
+        self.entries.insert((uid.into(), key.1, key.2), stats);
     }
 
     /// Kept connections in order, each with its rank.
-    fn found(self) -> Vec<(u64, Seen)> {
-        self.kept.into_iter().map(|((_, rank, _), seen)| (rank ^ self.mask, seen)).collect()
+    fn into_sorted(self) -> Vec<(u64, ConnStats)> {
+        self.entries.into_iter().map(|((_, rank, _), stats)| (rank ^ self.order_mask, stats)).collect()
     }
 }
 
 /// Returns the sort key of a connection. When sorting by uid, it is 0 for all connections.
-fn rank(sort: SortBy, session: &Session, seen: &Seen) -> u64 {
+fn rank(sort: SortBy, session: &Session, stats: &ConnStats) -> u64 {
     match sort {
         SortBy::Uid => 0,
-        SortBy::Id => seen.conn.0,
+        SortBy::Id => stats.conn.0,
         // COMPAT: sorts by the time of the login, so the oldest connection comes first.
-        SortBy::Uptime => session.since_ms,
+        SortBy::Uptime => session.login_ms,
         SortBy::Version => session.version.get().into(),
-        SortBy::InMsgs => seen.traffic.received.msgs.into(),
-        SortBy::OutMsgs => seen.traffic.sent.msgs.into(),
-        SortBy::InMsgBytes => seen.traffic.received.msg_bytes,
-        SortBy::OutMsgBytes => seen.traffic.sent.msg_bytes,
-        SortBy::InPackets => seen.traffic.received.packets.into(),
-        SortBy::OutPackets => seen.traffic.sent.packets.into(),
-        SortBy::InPacketBytes => seen.traffic.received.packet_bytes,
-        SortBy::OutPacketBytes => seen.traffic.sent.packet_bytes,
-        SortBy::PendingBytes => seen.pending_bytes as u64,
+        SortBy::InMsgs => stats.traffic.received.msgs.into(),
+        SortBy::OutMsgs => stats.traffic.sent.msgs.into(),
+        SortBy::InMsgBytes => stats.traffic.received.msg_bytes,
+        SortBy::OutMsgBytes => stats.traffic.sent.msg_bytes,
+        SortBy::InPackets => stats.traffic.received.packets.into(),
+        SortBy::OutPackets => stats.traffic.sent.packets.into(),
+        SortBy::InPacketBytes => stats.traffic.received.packet_bytes,
+        SortBy::OutPacketBytes => stats.traffic.sent.packet_bytes,
+        SortBy::PendingBytes => stats.pending_bytes as u64,
         // COMPAT: sorts by the time of the last received byte, so the connection that has been idle for longest comes first.
-        SortBy::Idle => seen.active_ms,
+        SortBy::Idle => stats.last_active_ms,
     }
 }
 
-fn row(rank: u64, session: &Session, seen: &Seen, now_ms: u64) -> Connection {
-    let (received, sent) = (seen.traffic.received, seen.traffic.sent);
+fn row(rank: u64, session: &Session, stats: &ConnStats, now_ms: u64) -> Connection {
+    let (received, sent) = (stats.traffic.received, stats.traffic.sent);
     Connection {
-        conn: session.at.conn.0,
+        conn: session.location.conn.0,
         uid: session.uid.to_string(),
         device_id: session.device_id.to_string(),
         device_flag: session.device_flag.0.into(),
         device_level: session.device_level.0.into(),
         version: session.version.get().into(),
-        peer: seen.peer.to_string(),
-        up_ms: now_ms.saturating_sub(session.since_ms),
-        idle_ms: now_ms.saturating_sub(seen.active_ms),
-        pending_bytes: seen.pending_bytes as u64,
+        peer: stats.peer.to_string(),
+        up_ms: now_ms.saturating_sub(session.login_ms),
+        idle_ms: now_ms.saturating_sub(stats.last_active_ms),
+        pending_bytes: stats.pending_bytes as u64,
         in_msgs: received.msgs,
         out_msgs: sent.msgs,
         in_packets: received.packets,

@@ -6,12 +6,12 @@ use bytes::Bytes;
 use wk_link::{Delivery, Handler, Kind, Peer, PeerEvent, Preamble};
 use wk_rpc::Table;
 use wk_rpc::table::RowState;
-use wk_types::{Bucket, Daemon, Place, Pool};
+use wk_types::{Bucket, Daemon, Pool, ProcessAddr};
 
 use crate::hubs::Hubs;
 
 /// Sends a new worker the sessions of the buckets that it owns, before any other item.
-pub struct Snapshot {
+pub struct SessionSnapshot {
     /// Hubs, which have the sessions.
     pub hubs: Arc<Hubs>,
     /// Pool of the worker.
@@ -20,25 +20,25 @@ pub struct Snapshot {
     pub table: wk_rpc::TableWatch,
 }
 
-impl std::fmt::Debug for Snapshot {
+impl std::fmt::Debug for SessionSnapshot {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Snapshot").field("pool", &self.pool).finish_non_exhaustive()
+        f.debug_struct("SessionSnapshot").field("pool", &self.pool).finish_non_exhaustive()
     }
 }
 
-impl Preamble for Snapshot {
-    fn items(&self, to: Place) -> Vec<(Kind, Bucket, Bytes)> {
+impl Preamble for SessionSnapshot {
+    fn items(&self, worker: ProcessAddr) -> Vec<(Kind, Bucket, Bytes)> {
         let (table, pool) = (self.table.get(), Daemon::Worker(self.pool));
-        let owned = |bucket| table.epoch == 0 || table.owner(pool, bucket) == Some(to);
+        let is_owner = |bucket| table.epoch == 0 || table.owner(pool, bucket) == Some(worker);
         // A held bucket is one that is moving to another worker. Its sessions do not change during the move, so the next owner also gets them.
-        let next = |bucket| table.is_held(pool, bucket) && table.next(pool, bucket) == Some(to);
-        self.hubs.snapshot(self.pool, &|bucket| owned(bucket) || next(bucket))
+        let is_next_owner = |bucket| table.is_bucket_held(pool, bucket) && table.next_owner(pool, bucket) == Some(worker);
+        self.hubs.snapshot(self.pool, &|bucket| is_owner(bucket) || is_next_owner(bucket))
     }
 
-    fn moving(&self, to: Place) -> Vec<(Kind, Bucket, Bytes)> {
+    fn items_for_move(&self, worker: ProcessAddr) -> Vec<(Kind, Bucket, Bytes)> {
         let (table, pool) = (self.table.get(), Daemon::Worker(self.pool));
-        let gains = |bucket| table.is_held(pool, bucket) && table.next(pool, bucket) == Some(to);
-        self.hubs.sessions_of(self.pool, &gains)
+        let is_next_owner = |bucket| table.is_bucket_held(pool, bucket) && table.next_owner(pool, bucket) == Some(worker);
+        self.hubs.session_items(self.pool, &is_next_owner)
     }
 }
 
@@ -56,27 +56,27 @@ impl std::fmt::Debug for Downlink {
 
 impl Handler for Downlink {
     fn deliver(&self, peer: &Peer, items: Vec<Delivery>) {
-        let take = |item: Delivery| {
+        let settle = |item: Delivery| {
             // Settle (acknowledge) the item at once. If this gateway crashes, its sockets are closed, so a replay of the item would be useless.
             peer.settle(item.position);
             (item.kind, item.body)
         };
-        self.hubs.deliver(wk_rpc::clock::monotonic_ms(), peer.place(), items.into_iter().map(take));
+        self.hubs.deliver(wk_rpc::clock::monotonic_ms(), peer.addr(), items.into_iter().map(settle));
     }
 
-    /// Only push workers are slowed down. Other workers send small answers, and their number is limited by the unanswered SENDs.
-    fn has_room(&self, peer: &Peer) -> bool {
-        peer.instance().daemon != Daemon::Worker(Pool::Push) || self.hubs.has_room()
+    /// Only push workers are slowed down. Other workers send small responses, and their number is limited by the unanswered SENDs.
+    fn has_capacity(&self, peer: &Peer) -> bool {
+        peer.instance().daemon != Daemon::Worker(Pool::Push) || self.hubs.has_capacity()
     }
 
-    fn peer(&self, peer: &Peer, event: PeerEvent) {
+    fn on_peer_event(&self, peer: &Peer, event: PeerEvent) {
         tracing::debug!(peer = peer.name(), incarnation = peer.incarnation(), ?event, "worker link");
     }
 }
 
 /// True when a CONNECT of a user in this bucket can be answered soon. That needs two workers: the user worker accepts or refuses the login, and the
 /// push worker must receive the session before the CONNACK is sent.
-pub fn answers_logins(table: &Table, bucket: Bucket) -> bool {
+pub fn can_serve_logins(table: &Table, bucket: Bucket) -> bool {
     [Pool::User, Pool::Push].into_iter().all(|pool| {
         let row = table.owner(Daemon::Worker(pool), bucket).and_then(|owner| table.row(Daemon::Worker(pool), owner));
         // A worker in the state `Suspect` counts as unavailable, because it does not answer.
@@ -103,13 +103,13 @@ mod tests {
     }
 
     #[test]
-    fn a_login_needs_both_workers() {
-        let answers = |user, push| answers_logins(&table(user, push), Bucket::of("ann"));
-        assert!(answers(State::Ready, State::Ready) && answers(State::Degraded, State::Draining));
-        for away in [State::Backoff, State::Starting, State::Suspect, State::Exited] {
-            assert!(!answers(away, State::Ready), "user worker {away:?}");
-            assert!(!answers(State::Ready, away), "push worker {away:?}");
+    fn login_needs_both_user_and_push_worker() {
+        let can_serve = |user, push| can_serve_logins(&table(user, push), Bucket::for_key("ann"));
+        assert!(can_serve(State::Ready, State::Ready) && can_serve(State::Degraded, State::Draining));
+        for unavailable in [State::Backoff, State::Starting, State::Suspect, State::Exited] {
+            assert!(!can_serve(unavailable, State::Ready), "user worker {unavailable:?}");
+            assert!(!can_serve(State::Ready, unavailable), "push worker {unavailable:?}");
         }
-        assert!(!answers_logins(&Table::default(), Bucket::of("ann")));
+        assert!(!can_serve_logins(&Table::default(), Bucket::for_key("ann")));
     }
 }

@@ -7,86 +7,89 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use wk_link::item::{self, Body, Encoder, Receipt};
-use wk_link::sender::{Poisoned, Ticket};
+use wk_link::sender::{PoisonedItem, Ticket};
 use wk_link::{Keep, Kind};
 use wk_telemetry::trace::{self, Step};
-use wk_types::{Bucket, ConnId, Place, Pool, Reason};
+use wk_types::{Bucket, ConnId, Pool, ProcessAddr, Reason};
 
 use crate::config::Settings;
-use crate::exchange::{At, CloseReason, Command, Event, Heard, Login, Posted, SendEvent, Shared};
-use crate::inflight::{Entry, InFlight};
+use crate::inflight::{InFlight, InFlightEntry};
+use crate::messages::{CloseReason, Command, ConnLocation, Event, Login, MailboxMessage, SendEvent, SharedState, WorkerMessage};
 use crate::metrics::Metrics;
-use crate::session::{Registry, Session, State};
+use crate::session::{LoginState, Session, SessionMap};
 use crate::uplink::Uplink;
 
-mod clients;
+mod client_output;
 mod handover;
 mod subscriptions;
 
-pub use handover::Left;
+pub use handover::HubHandover;
 
-/// Parts from which hubs are built.
+/// Dependencies of every hub.
 #[derive(Debug, Clone)]
-pub struct Parts {
+pub struct HubDeps {
     pub settings: Arc<Settings>,
     /// State shared with the reactors.
-    pub shared: Arc<Shared>,
+    pub shared: Arc<SharedState>,
     pub metrics: Metrics,
 }
 
 /// Item that tells a worker about a session.
-pub type Told = (Kind, Bucket, Bytes);
+pub type SessionItem = (Kind, Bucket, Bytes);
 
 /// The hub of a reactor.
 pub struct Hub {
     settings: Arc<Settings>,
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     metrics: Metrics,
     uplink: Option<Arc<dyn Uplink>>,
-    sessions: Registry,
+    sessions: SessionMap,
     in_flight: InFlight,
     /// Commands for the reactor.
     commands: Vec<Command>,
     encoder: Encoder,
     /// Allocates the frames for clients. It is separate from `encoder`, because frames are freed soon, and items are kept until workers acknowledge
     /// them.
-    frames: Encoder,
+    frame_encoder: Encoder,
     scratch: Vec<u8>,
-    /// RECVACKs collected since the last [`Hub::finish`], each with the push worker to send it to and the bucket of the uid.
-    receipts: Vec<(Option<Place>, Bucket, Receipt)>,
-    /// Answers to SUBs, by token. They wait until the push worker has received the subscription.
-    subs: HashMap<u64, (At, Bytes)>,
+    /// RECVACKs collected since the last [`Hub::finish_round`], each with the push worker to send it to and the bucket of the uid.
+    receipts: Vec<(Option<ProcessAddr>, Bucket, Receipt)>,
+    /// Responses to SUBs, by token. They wait until the push worker has received the subscription.
+    pending_subacks: HashMap<u64, (ConnLocation, Bytes)>,
     /// Items were given to the links, so the links must be flushed.
-    pushed: bool,
+    needs_flush: bool,
     /// Number of SENDs in flight that this hub has currently added to the gauge, which all hubs share.
-    counted: i64,
+    reported_in_flight: i64,
 }
 
 impl std::fmt::Debug for Hub {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Hub").field("sessions", &self.sessions.len()).field("in_flight", &self.in_flight.open()).finish_non_exhaustive()
+        f.debug_struct("Hub")
+            .field("sessions", &self.sessions.len())
+            .field("in_flight", &self.in_flight.pending_count())
+            .finish_non_exhaustive()
     }
 }
 
 impl Hub {
     /// Creates a hub without links. They must be attached before the first event.
-    pub fn new(parts: Parts) -> Self {
-        let Parts { settings, shared, metrics } = parts;
+    pub fn new(deps: HubDeps) -> Self {
+        let HubDeps { settings, shared, metrics } = deps;
         Self {
             settings,
             shared,
             metrics,
             uplink: None,
-            sessions: Registry::default(),
+            sessions: SessionMap::default(),
             in_flight: InFlight::default(),
             commands: Vec::new(),
             encoder: Encoder::default(),
-            frames: Encoder::default(),
+            frame_encoder: Encoder::default(),
             scratch: Vec::new(),
             receipts: Vec::new(),
-            subs: HashMap::new(),
-            pushed: false,
-            counted: 0,
+            pending_subacks: HashMap::new(),
+            needs_flush: false,
+            reported_in_flight: 0,
         }
     }
 
@@ -105,42 +108,42 @@ impl Hub {
                 let owner = self.uplink.as_ref().and_then(|uplink| uplink.push_owner(bucket));
                 self.receipts.push((owner, bucket, receipt));
             }
-            Event::Closed(at, _) => self.on_closed(at.conn),
+            Event::Closed(location, _) => self.on_closed(location.conn),
             // These concern the reactor, not its connections.
             Event::AcceptStopped(_) | Event::Drained(_) | Event::Failed(..) => {}
         }
     }
 
     /// Handles an entry of the mailbox. A message from a worker is turned into commands. A command is passed to the reactor unchanged.
-    pub fn on_posted(&mut self, posted: Posted) {
-        match posted {
-            Posted::Heard(heard) => self.on_heard(heard),
-            Posted::Command(command) => self.commands.push(command),
+    pub fn on_mailbox_message(&mut self, message: MailboxMessage) {
+        match message {
+            MailboxMessage::Worker(message) => self.on_worker_message(message),
+            MailboxMessage::Command(command) => self.commands.push(command),
         }
     }
 
-    fn on_heard(&mut self, heard: Heard) {
-        match heard {
-            Heard::Item(from, kind, body) => self.on_item(from, kind, &body),
-            Heard::Frame(frame, conns) => self.on_frame(&frame, &conns),
-            Heard::AnySendack(body) => match item::Sendack::decode(&body) {
-                Ok(ack) if self.in_flight.knows(ack.message_id) => self.on_sendack(&ack),
+    fn on_worker_message(&mut self, message: WorkerMessage) {
+        match message {
+            WorkerMessage::Item(from, kind, body) => self.on_item(from, kind, &body),
+            WorkerMessage::Frame(frame, conns) => self.on_frame(&frame, &conns),
+            WorkerMessage::UnroutedSendack(body) => match item::Sendack::decode(&body) {
+                Ok(ack) if self.in_flight.contains(ack.message_id) => self.on_sendack(&ack),
                 _ => {}
             },
-            Heard::Received(token) => self.on_received(token),
-            Heard::Settled(id) => self.in_flight.done(id),
+            WorkerMessage::ItemReceived(token) => self.on_item_received(token),
+            WorkerMessage::SendSettled(id) => self.in_flight.mark_settled(id),
         }
     }
 
     /// Handles an item of the worker at `from`.
-    pub fn on_item(&mut self, from: Place, kind: Kind, body: &Bytes) {
+    pub fn on_item(&mut self, from: ProcessAddr, kind: Kind, body: &Bytes) {
         let result = match kind {
-            Kind::Connack => item::Connack::decode(body).map(|x| self.on_connack(from, &x)),
-            Kind::Kick => item::Kick::decode(body).map(|x| self.on_kick(from, &x)),
-            Kind::Sendack => item::Sendack::decode(body).map(|x| self.on_sendack(&x)),
-            Kind::LongSendack => item::LongSendack::decode(body).map(|x| self.on_sendack(&x.ack)),
+            Kind::Connack => item::Connack::decode(body).map(|decoded| self.on_connack(from, &decoded)),
+            Kind::Kick => item::Kick::decode(body).map(|decoded| self.on_kick(from, &decoded)),
+            Kind::Sendack => item::Sendack::decode(body).map(|decoded| self.on_sendack(&decoded)),
+            Kind::LongSendack => item::LongSendack::decode(body).map(|decoded| self.on_sendack(&decoded.ack)),
             // UNTIL 0.4: only push workers of an earlier release send this kind.
-            Kind::RecvOut => item::RecvOut::decode(body).map(|x| self.on_recv_out(&x, body)),
+            Kind::RecvOut => item::RecvOut::decode(body).map(|decoded| self.on_recv_out(&decoded, body)),
             other => {
                 self.metrics.item_errors.inc();
                 return tracing::error!(kind = ?other, "item is not for a gateway");
@@ -153,24 +156,24 @@ impl Hub {
     }
 
     /// Handles the confirmation that a push worker has received an item. `token` identifies a session or a SUB, which can now be answered.
-    pub fn on_received(&mut self, token: u64) {
-        if !self.answer_sub(token) {
-            self.open(ConnId(token));
+    pub fn on_item_received(&mut self, token: u64) {
+        if !self.complete_sub(token) {
+            self.open_session(ConnId(token));
         }
     }
 
     /// Refuses an item that is in quarantine because two workers crashed on it. Does nothing if the item belongs to another hub.
-    pub fn on_poison(&mut self, item: &Poisoned) {
+    pub fn on_poison(&mut self, item: &PoisonedItem) {
         match item.kind {
-            Kind::Send => self.answer_self(item.token.cast_signed()),
+            Kind::Send => self.fail_send(item.token.cast_signed()),
             Kind::Connect => {
                 if let Ok(connect) = item::Connect::decode(&item.body) {
                     self.close(connect.conn, CloseReason::Refused);
                 }
             }
             Kind::SessionUp => self.close(ConnId(item.token), CloseReason::Refused),
-            // The SUB gets no answer. The client either repeats it, or gets no messages from that channel.
-            Kind::Subscribe | Kind::Unsubscribe => drop(self.subs.remove(&item.token)),
+            // The SUB gets no response. The client either repeats it, or gets no messages from that channel.
+            Kind::Subscribe | Kind::Unsubscribe => drop(self.pending_subacks.remove(&item.token)),
             _ => {}
         }
     }
@@ -178,26 +181,26 @@ impl Hub {
     /// Encodes the sessions in these buckets as items for the workers of `pool`. The first list has the sessions with unanswered SENDs, the second
     /// list has all others.
     #[must_use]
-    pub fn sessions_of(&mut self, pool: Pool, buckets: &dyn Fn(Bucket) -> bool) -> [Vec<Told>; 2] {
-        let waiting: HashSet<ConnId> = self.in_flight.conns().collect();
-        let mut told = [Vec::new(), Vec::new()];
-        for s in self.sessions.values().filter(|s| s.is_authenticated() && buckets(s.bucket)) {
-            let [first, then] = &mut told;
-            let items = if waiting.contains(&s.at.conn) { first } else { then };
-            items.push((Kind::SessionUp, s.bucket, self.encoder.encode(&s.item())));
-            for channel_id in s.channels.iter().filter(|_| pool == Pool::Push).flat_map(|channels| channels.iter()) {
-                let body = self.encoder.encode(&item::Subscription { conn: s.at.conn, channel_id });
-                items.push((Kind::Subscribe, s.bucket, body));
+    pub fn session_items(&mut self, pool: Pool, includes: &dyn Fn(Bucket) -> bool) -> [Vec<SessionItem>; 2] {
+        let with_pending_sends: HashSet<ConnId> = self.in_flight.conns().collect();
+        let mut lists = [Vec::new(), Vec::new()];
+        for session in self.sessions.values().filter(|session| session.is_authenticated() && includes(session.bucket)) {
+            let [urgent, others] = &mut lists;
+            let items = if with_pending_sends.contains(&session.location.conn) { urgent } else { others };
+            items.push((Kind::SessionUp, session.bucket, self.encoder.encode(&session.to_item())));
+            for channel_id in session.channels.iter().filter(|_| pool == Pool::Push).flat_map(|channels| channels.iter()) {
+                let body = self.encoder.encode(&item::Subscription { conn: session.location.conn, channel_id });
+                items.push((Kind::Subscribe, session.bucket, body));
             }
         }
-        told
+        lists
     }
 
-    /// Answers SENDs whose deadline has passed.
+    /// Responds to SENDs whose deadline has passed.
     pub fn expire(&mut self, now_ms: u64) {
         while let Some((id, overdue)) = self.in_flight.expire(now_ms) {
-            self.metrics.sends_late.inc();
-            trace::answer(Step::Answered, id, Reason::SYSTEM_ERROR);
+            self.metrics.sends_expired.inc();
+            trace::record_response(Step::Responded, id, Reason::SYSTEM_ERROR);
             self.write_sendack(overdue, id, 0, Reason::SYSTEM_ERROR);
         }
     }
@@ -208,28 +211,32 @@ impl Hub {
     }
 
     /// Ends a round of the hub. Moves the commands for the reactor into `commands`, which must be empty. Returns true if the links must be flushed.
-    pub fn finish(&mut self, commands: &mut Vec<Command>) -> bool {
+    pub fn finish_round(&mut self, commands: &mut Vec<Command>) -> bool {
         debug_assert!(commands.is_empty(), "what came before has been taken");
-        self.tell_receipts();
+        self.flush_receipts();
         if !self.commands.is_empty() {
             std::mem::swap(commands, &mut self.commands);
         }
-        let open = i64::try_from(self.in_flight.open()).unwrap_or(i64::MAX);
-        if open != self.counted {
-            self.metrics.in_flight.add(open - std::mem::replace(&mut self.counted, open));
+        let pending = i64::try_from(self.in_flight.pending_count()).unwrap_or(i64::MAX);
+        if pending != self.reported_in_flight {
+            self.metrics.in_flight.add(pending - std::mem::replace(&mut self.reported_in_flight, pending));
         }
-        std::mem::take(&mut self.pushed)
+        std::mem::take(&mut self.needs_flush)
     }
 
     /// Number of unanswered SENDs.
-    pub fn sends_open(&self) -> u64 {
-        self.in_flight.open()
+    pub fn pending_sends(&self) -> u64 {
+        self.in_flight.pending_count()
     }
 
     /// Number of unanswered SENDs and CONNECTs.
-    pub fn open_work(&self) -> u64 {
-        let logins = self.sessions.values().filter(|s| matches!(s.state, State::Waiting { .. } | State::Registering { .. })).count();
-        self.in_flight.open() + logins as u64
+    pub fn pending_requests(&self) -> u64 {
+        let logins = self
+            .sessions
+            .values()
+            .filter(|session| matches!(session.state, LoginState::Authenticating { .. } | LoginState::Registering { .. }))
+            .count();
+        self.in_flight.pending_count() + logins as u64
     }
 
     /// Number of sessions, including those whose login is not complete.
@@ -243,10 +250,10 @@ impl Hub {
     }
 
     fn on_login(&mut self, mut login: Login) {
-        self.shared.newcomer_left();
+        self.shared.dec_pre_login_conns();
         let connect = &login.connect;
         let body = self.encoder.encode(&item::Connect {
-            conn: login.at.conn,
+            conn: login.location.conn,
             accepted_ms: login.accepted_ms,
             version: login.version.get(),
             json: login.json,
@@ -256,56 +263,56 @@ impl Hub {
             uid: &connect.uid,
             token: &connect.token,
             client_key: &connect.client_key,
-            peer: &login.peer,
+            peer_addr: &login.peer,
         });
         let bucket = login.bucket;
-        self.sessions.insert(login.at.conn, Session::of(&mut login));
-        self.tell_user(bucket, Kind::Connect, body, 0);
+        self.sessions.insert(login.location.conn, Session::from_login(&mut login));
+        self.send_to_user_worker(bucket, Kind::Connect, body, 0);
     }
 
     fn on_send(&mut self, send: SendEvent) {
-        trace::note(Step::Accepted, send.message_id);
+        trace::record(Step::Accepted, send.message_id);
         let token = send.message_id.cast_unsigned();
-        let ticket = self.tell_user(send.bucket, Kind::Send, send.sent.body.clone(), token);
-        self.in_flight.insert(send.message_id, Entry { sent: send.sent, ticket, answered: false }, send.accepted_ms);
+        let ticket = self.send_to_user_worker(send.bucket, Kind::Send, send.pending.body.clone(), token);
+        self.in_flight.insert(send.message_id, InFlightEntry { pending: send.pending, ticket, responded: false }, send.accepted_ms);
     }
 
     fn on_closed(&mut self, conn: ConnId) {
         let Some(session) = self.sessions.remove(&conn) else { return };
         // Send pending RECVACKs first. Otherwise the push worker would treat the acknowledged messages as not delivered.
-        self.tell_receipts();
+        self.flush_receipts();
         if session.is_authenticated() {
             self.metrics.sessions.dec();
-            let body = self.encoder.encode(&item::Closed { conn, uid: &session.uid, device_flag: session.device_flag });
-            self.tell_push(session.bucket, Kind::SessionDown, body, 0);
+            let body = self.encoder.encode(&item::ConnClosed { conn, uid: &session.uid, device_flag: session.device_flag });
+            self.send_to_push_worker(session.bucket, Kind::SessionDown, body, 0);
         }
-        if matches!(session.state, State::Refused) {
+        if matches!(session.state, LoginState::Refused) {
             // The user worker refused the login, so it has no state to remove.
             return;
         }
-        let body = self.encoder.encode(&item::Closed { conn, uid: &session.uid, device_flag: session.device_flag });
-        self.tell_user(session.bucket, Kind::Closed, body, 0);
+        let body = self.encoder.encode(&item::ConnClosed { conn, uid: &session.uid, device_flag: session.device_flag });
+        self.send_to_user_worker(session.bucket, Kind::Closed, body, 0);
     }
 
     /// Sends the collected RECVACKs, with one item for each push worker.
-    fn tell_receipts(&mut self) {
+    fn flush_receipts(&mut self) {
         let mut receipts = std::mem::take(&mut self.receipts);
         receipts.sort_unstable_by_key(|(owner, ..)| *owner);
-        for of_one in receipts.chunk_by(|a, b| a.0 == b.0) {
-            match of_one {
+        for group in receipts.chunk_by(|a, b| a.0 == b.0) {
+            match group {
                 [(Some(_), bucket, _), ..] => {
                     self.scratch.clear();
-                    of_one.iter().for_each(|(.., receipt)| self.scratch.extend_from_slice(receipt.to_bytes().as_flattened()));
+                    group.iter().for_each(|(.., receipt)| self.scratch.extend_from_slice(receipt.to_bytes().as_flattened()));
                     let body = self.encoder.copy(&self.scratch);
-                    self.tell_push(*bucket, Kind::Receipts, body, 0);
+                    self.send_to_push_worker(*bucket, Kind::Receipts, body, 0);
                 }
                 // UNTIL 0.4: remove this loop. It sends RECVACKs one by one, for push workers of an earlier release. It also runs if the bucket has
                 // no push worker, but then no worker needs the RECVACKs.
                 _ => {
-                    for (_, bucket, Receipt { conn, message_id, message_seq }) in of_one {
+                    for (_, bucket, Receipt { conn, message_id, message_seq }) in group {
                         let ack = item::Recvack { conn: *conn, message_id: *message_id, message_seq: *message_seq, flags: 0, uid: "" };
                         let body = self.encoder.encode(&ack);
-                        self.tell_push(*bucket, Kind::Recvack, body, 0);
+                        self.send_to_push_worker(*bucket, Kind::Recvack, body, 0);
                     }
                 }
             }
@@ -314,17 +321,17 @@ impl Hub {
         self.receipts = receipts;
     }
 
-    fn tell_user(&mut self, bucket: Bucket, kind: Kind, body: Bytes, token: u64) -> Option<Ticket> {
-        self.pushed = true;
-        self.uplink.as_ref().and_then(|uplink| uplink.user(bucket, kind, body, Keep::UntilSettled, token))
+    fn send_to_user_worker(&mut self, bucket: Bucket, kind: Kind, body: Bytes, token: u64) -> Option<Ticket> {
+        self.needs_flush = true;
+        self.uplink.as_ref().and_then(|uplink| uplink.send_to_user_worker(bucket, kind, body, Keep::UntilSettled, token))
     }
 
-    fn tell_push(&mut self, bucket: Bucket, kind: Kind, body: Bytes, token: u64) {
-        self.pushed = true;
+    fn send_to_push_worker(&mut self, bucket: Bucket, kind: Kind, body: Bytes, token: u64) {
+        self.needs_flush = true;
         if let Some(uplink) = &self.uplink {
-            // If the item has a token, the answer to the client waits until the worker confirms that it has received the item.
+            // If the item has a token, the response to the client waits until the worker confirms that it has received the item.
             let keep = if token == 0 { Keep::UntilReceived } else { Keep::UntilConfirmed };
-            uplink.push(bucket, kind, body, keep, token);
+            uplink.send_to_push_worker(bucket, kind, body, keep, token);
         }
     }
 }

@@ -6,18 +6,18 @@ use wk_types::limits::{FRAME_BODY_BYTES_MAX, RING_LOCKED_BYTES_MAX};
 use wk_wire::limits::JSON_BYTES_MAX;
 
 /// Maximum number of unanswered SENDs of one connection. Why: `docs/links-and-moves.md` §6.
-pub const SENDS_OPEN_MAX: u32 = 64;
+pub const PENDING_SENDS_MAX: u32 = 64;
 /// Maximum total size of the unanswered SENDs of one connection. A single SEND may be larger: it waits until all earlier ones are answered.
 /// Unit: bytes.
-pub const SENDS_OPEN_BYTES_MAX: u32 = 256 << 10;
+pub const PENDING_SEND_BYTES_MAX: u32 = 256 << 10;
 /// Upper limit for the counter of unacknowledged RECVs of one connection. A RECVACK is dropped when this counter is 0. The push worker tracks fewer
 /// RECVs than this limit, so it gets every RECVACK that it waits for.
-pub const RECVS_OPEN_MAX: u16 = 16_384;
+pub const UNACKED_RECVS_MAX: u16 = 16_384;
 /// Maximum number of unanswered SUBs of one connection. Further SUBs are refused.
-pub const SUBS_OPEN_MAX: u16 = 1024;
+pub const PENDING_SUBS_MAX: u16 = 1024;
 /// Maximum number of data channels to which one connection may subscribe.
 pub const SUBSCRIPTIONS_MAX: usize = 1024;
-/// Maximum size of the frames that are held back because of [`SENDS_OPEN_MAX`] or [`SENDS_OPEN_BYTES_MAX`]. At this size the connection is no longer
+/// Maximum size of the frames that are held back because of [`PENDING_SENDS_MAX`] or [`PENDING_SEND_BYTES_MAX`]. At this size the connection is no longer
 /// read. Unit: bytes.
 pub const PARKED_BYTES_MAX: usize = 1 << 20;
 /// Maximum size of the frames that are held back between CONNECT and CONNACK. At this size the connection is no longer read. Unit: bytes. Source:
@@ -30,11 +30,11 @@ pub const JSON_INPUT_BYTES_MAX: usize = JSON_BYTES_MAX + (4 << 10);
 /// Maximum unparsed input before the CONNECT is complete. It is small, because a CONNECT has only ids, a key and a token. Above it, the connection is
 /// closed. Unit: bytes.
 pub const CONNECT_BYTES_MAX: usize = 16 << 10;
-/// Maximum buffered input of all connections together. Above it, connections that buffer more than [`INPUT_CROWDED_BYTES_MAX`] are closed, starting
+/// Maximum buffered input of all connections together. Above it, connections that buffer more than [`INPUT_EVICT_THRESHOLD_BYTES`] are closed, starting
 /// with the one that has been idle for longest. Unit: bytes.
 pub const INPUT_TOTAL_BYTES_MAX: u64 = 256 << 20;
 /// When [`INPUT_TOTAL_BYTES_MAX`] is exceeded, connections that buffer at most this much input stay open. Most messages are smaller. Unit: bytes.
-pub const INPUT_CROWDED_BYTES_MAX: usize = 4 << 10;
+pub const INPUT_EVICT_THRESHOLD_BYTES: usize = 4 << 10;
 /// Maximum size of an incomplete TLS record or handshake message. Above it, the connection is closed. Unit: bytes.
 pub const TLS_INPUT_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of TLS handshake steps in one round of a reactor. With an RSA key, a step blocks the reactor for up to a millisecond.
@@ -47,20 +47,20 @@ pub const UPGRADE_HEADERS_MAX: usize = 64;
 pub const WS_MESSAGE_BYTES_MAX: u64 = 16 << 20;
 /// Maximum unsent output of one connection. Above it, the connection is closed. Unit: bytes. Source: client.md §13.
 pub const OUTPUT_BYTES_MAX: usize = 8 << 20;
-/// Maximum unsent output of all connections together. Above it, connections with more than [`OUTPUT_CROWDED_BYTES_MAX`] are closed, starting with the
+/// Maximum unsent output of all connections together. Above it, connections with more than [`OUTPUT_EVICT_THRESHOLD_BYTES`] are closed, starting with the
 /// one whose client has not read for longest. Unit: bytes.
 pub const OUTPUT_TOTAL_BYTES_MAX: u64 = 256 << 20;
 /// When [`OUTPUT_TOTAL_BYTES_MAX`] is exceeded, connections with at most this much unsent output stay open. Unit: bytes.
-pub const OUTPUT_CROWDED_BYTES_MAX: usize = 64 << 10;
+pub const OUTPUT_EVICT_THRESHOLD_BYTES: usize = 64 << 10;
 /// When [`OUTPUT_TOTAL_BYTES_MAX`] is exceeded, clients that have read some output within this time stay connected. Unit: ms.
-pub const OUTPUT_READER_MS: u64 = 1_000;
+pub const OUTPUT_EVICT_GRACE_MS: u64 = 1_000;
 /// If a reactor has found no client to disconnect for [`OUTPUT_TOTAL_BYTES_MAX`], it searches again only after this time. Unit: ms.
-pub const OUTPUT_LOOK_MS: u64 = 100;
+pub const OUTPUT_EVICT_RETRY_MS: u64 = 100;
 /// A connection is closed if output is waiting and the client reads nothing for this time.
 pub const OUTPUT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum size of the worker messages in the mailboxes of all reactors. Above it, the links from push workers are not read. Unit: bytes.
-pub const POSTED_BYTES_MAX: u64 = 4 << 20;
+pub const MAILBOX_BYTES_MAX: u64 = 4 << 20;
 
 /// Output buffers up to this capacity are reused. Unit: bytes.
 pub const POOLED_BUFFER_BYTES_MAX: usize = 16 << 10;
@@ -88,11 +88,11 @@ pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(4);
 /// Total timeout from accept to CONNACK. Received bytes do not extend it.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// While no worker is available for the user, the two timeouts above are extended, up to this time after accept. Why: `docs/links-and-moves.md` §6.
-pub const HANDSHAKE_AWAY_TIMEOUT: Duration = Duration::from_secs(30);
+pub const NO_WORKER_TIMEOUT: Duration = Duration::from_secs(30);
 /// After a half-close, input is read and discarded until the stream ends, but at most for this time. Why: `docs/supervisor.md` §5.
 pub const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pause before accepting again after an error that is likely to repeat (EMFILE, ENFILE, ENOMEM).
-pub const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Backoff before accepting again after an error that is likely to repeat (EMFILE, ENFILE, ENOMEM).
+pub const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// A WebSocket client gets a PING after it has sent nothing for this time. Proxies close connections that are idle for 50 s (the usual HAProxy
 /// settings) or 60 s (nginx, cloud load balancers). The PING and its PONG cause traffic in both directions. Must not be longer than one revolution of
 /// the timing wheel.
@@ -100,35 +100,35 @@ pub const PING_AFTER: Duration = Duration::from_secs(30);
 /// Resolution of a reactor's timers.
 pub const TIMER_TICK: Duration = Duration::from_millis(64);
 /// A reactor that wakes up later than planned by more than this was paused. Unit: ms.
-pub const PAUSE_MS_MIN: u64 = 1_000;
-/// Interval at which the gateway checks whether a full link has room again.
-pub const CONGESTION_CHECK: Duration = Duration::from_millis(5);
-/// When the gateway stops, connected clients have this time to send their CONNECT. The gateway then waits for the answer to it.
+pub const PROCESS_PAUSE_MS_MIN: u64 = 1_000;
+/// Interval at which the gateway checks whether a full link has capacity again.
+pub const CONGESTION_CHECK_INTERVAL: Duration = Duration::from_millis(5);
+/// When the gateway stops, connected clients have this time to send their CONNECT. The gateway then waits for the response to it.
 pub const QUIESCE_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// When the gateway stops, it closes connections that have sent nothing within this time after accept. The time allows for one round trip.
-pub const QUIESCE_SILENT_TIMEOUT: Duration = Duration::from_millis(500);
+pub const QUIESCE_SILENCE_TIMEOUT: Duration = Duration::from_millis(500);
 /// When the gateway stops, it closes its connections once every SEND is answered and the workers have sent nothing for this time.
 pub const QUIET_BEFORE_CLOSE: Duration = Duration::from_millis(100);
 /// Longest time that a drain waits for the workers to acknowledge the reports of closed connections.
 pub const DRAIN_SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Timeout for the reactors to stop in a *handover*, in which a new gateway program replaces this one in the same process. No client is served during
+/// Timeout for the reactors to stop in a *reexec*, in which a new gateway program replaces this one in the same process. No client is served during
 /// this time.
-pub const HALT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time that TLS handshakes in progress get to finish before a handover. Clients that need longer must reconnect. New handshakes are delayed during
+pub const FREEZE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time that TLS handshakes in progress get to finish before a reexec. Clients that need longer must reconnect. New handshakes are delayed during
 /// this time, so it must be shorter than [`FIRST_BYTES_TIMEOUT`].
-pub const HANDSHAKES_DONE_WITHIN: Duration = Duration::from_secs(1);
-/// A handover is retried for this time after temporary failures, such as buckets that are moving or an overloaded machine.
-pub const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause between two attempts of a handover.
-pub const HANDOVER_PAUSE: Duration = Duration::from_millis(100);
-/// Maximum size of the buffered and in-flight data that a handover transfers. For a moment this data is in memory twice: the original and the
+pub const REEXEC_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A reexec is retried for this time after temporary failures, such as buckets that are moving or an overloaded machine.
+pub const REEXEC_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay between two attempts of a reexec.
+pub const REEXEC_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Maximum size of the buffered and in-flight data in a handover. For a moment this data is in memory twice: the original and the
 /// serialized copy. Unit: bytes.
 pub const HANDOVER_BYTES_MAX: usize = 64 << 20;
 /// Estimated size of a serialized session, for the check of [`HANDOVER_BYTES_MAX`]. Few sessions are larger. Unit: bytes.
 pub const HANDOVER_SESSION_BYTES: usize = 512;
-/// After a handover, the kernel needs up to this time to free the locked memory of the previous program's io_uring rings.
-pub const RINGS_FREED_WITHIN: Duration = Duration::from_millis(300);
+/// After a reexec, the kernel needs up to this time to free the locked memory of the previous program's io_uring rings.
+pub const RING_RETRY_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Maximum number of unacknowledged items on the link to one worker. Above it, the gateway holds SENDs back.
 pub const LINK_ITEMS_MAX: usize = 65_536;
@@ -136,14 +136,14 @@ pub const LINK_ITEMS_MAX: usize = 65_536;
 pub const LINK_BYTES_MAX: usize = 64 << 20;
 
 /// Batch size for scanning connections when an operator lists them. It is small, so that the scan does not delay clients.
-pub const INSPECT_MAX: usize = 1000;
+pub const INSPECT_BATCH_SLOTS: usize = 1000;
 /// Number of extra connections that a scan collects, to replace those that end before the list is complete.
-pub const CONNECTIONS_SPARE: usize = 1000;
+pub const LIST_SPARE_CONNS: usize = 1000;
 /// Maximum number of connections in one list. Even with the longest uids, the list fits into one gRPC message.
-pub const CONNECTIONS_MAX: u32 = 10_000;
+pub const LISTED_CONNS_MAX: u32 = 10_000;
 
 const _: () =
-    assert!(HANDSHAKES_DONE_WITHIN.as_millis() < FIRST_BYTES_TIMEOUT.as_millis(), "a client that waits is not taken for a silent one");
+    assert!(REEXEC_HANDSHAKE_TIMEOUT.as_millis() < FIRST_BYTES_TIMEOUT.as_millis(), "a client that waits is not taken for a silent one");
 const _: () = assert!(PARKED_BYTES_MAX >= FRAME_BODY_BYTES_MAX, "one frame of the largest size can wait");
 const _: () = assert!(OUTPUT_BYTES_MAX > FRAME_BODY_BYTES_MAX * 2, "a frame of the largest size fits the output, as JSON too");
 const _: () = assert!(INPUT_BYTES_MAX > FRAME_BODY_BYTES_MAX * 2, "a frame or JSON text of the largest size fits the input");

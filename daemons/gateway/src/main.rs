@@ -11,7 +11,7 @@ use wk_gateway::service;
 struct Cli {
     #[command(flatten)]
     args: wk_lifecycle::Args,
-    /// Checks whether this program could take over the clients of a running gateway, and exits. The running gateway calls it before a handover, with
+    /// Checks whether this program could take over the clients of a running gateway, and exits. The running gateway calls it before a reexec, with
     /// the configuration on standard input.
     #[arg(long, hide = true)]
     takes_over: bool,
@@ -19,7 +19,7 @@ struct Cli {
 
 fn main() -> ExitCode {
     wk_lifecycle::with_cli(|cli: Cli| match cli.takes_over {
-        true => service::answer_trial(),
+        true => service::respond_to_trial(),
         false => wk_lifecycle::run(service::SPEC, &cli.args, service::run),
     })
 }

@@ -4,20 +4,20 @@
 
 use wk_telemetry::{CounterVec, Histogram, HistogramVec, IntCounter, IntGauge, LATENCY_BUCKETS_S};
 
-use crate::exchange::CloseReason;
+use crate::messages::CloseReason;
 
-/// Steps of a handover to a new gateway program. Clients wait during all of them. `leave`: the old program stops and executes the new one. `read`:
+/// Steps of a reexec to a new gateway program. Clients wait during all of them. `leave`: the old program stops and executes the new one. `read`:
 /// the new program reads the state. `serve`: the new program starts to serve clients.
 pub const REEXEC_STEPS: [&str; 3] = ["leave", "read", "serve"];
 
 /// Number of packets, and their bytes.
 #[derive(Debug, Clone)]
-pub struct Packets {
+pub struct PacketCounters {
     pub count: IntCounter,
     pub bytes: IntCounter,
 }
 
-impl Packets {
+impl PacketCounters {
     /// Counts a packet of `len` bytes.
     pub fn add(&self, len: usize) {
         self.count.inc();
@@ -34,13 +34,13 @@ macro_rules! metrics {
         pub struct Metrics {
             $(#[doc = $chelp] pub $counter: IntCounter,)*
             $(#[doc = $ghelp] pub $gauge: IntGauge,)*
-            $(#[doc = $phelp] pub $packets: Packets,)*
+            $(#[doc = $phelp] pub $packets: PacketCounters,)*
             /// Connections that ended, by reason: see [`CloseReason`].
             pub closed: CounterVec,
             /// Time from accepting a SEND until its SENDACK is queued for the client. Time in which the SEND was held back is not included. Each
             /// reactor collects its values locally and adds them once per round. Unit: s.
             pub sendack_seconds: Histogram,
-            /// Duration of each step of the handover that started this program: see [`REEXEC_STEPS`]. Unit: s.
+            /// Duration of each step of the reexec that started this program: see [`REEXEC_STEPS`]. Unit: s.
             pub reexec_seconds: HistogramVec,
         }
 
@@ -49,7 +49,7 @@ macro_rules! metrics {
                 Self {
                     $($counter: registry.counter($cname, $chelp),)*
                     $($gauge: registry.gauge($gname, $ghelp),)*
-                    $($packets: Packets { count: registry.counter($pcount, $phelp), bytes: registry.counter($pbytes, $phelp) },)*
+                    $($packets: PacketCounters { count: registry.counter($pcount, $phelp), bytes: registry.counter($pbytes, $phelp) },)*
                     closed: registry.counter_vec(
                         "wk_gateway_conns_closed_total",
                         "Connections that ended, by reason.",
@@ -82,29 +82,29 @@ metrics! {
         tls_sessions = "wk_gateway_tls_sessions_total", "TLS handshakes that succeeded.";
         accept_errors = "wk_gateway_accept_errors_total", "Accepts that failed.";
         rounds = "wk_gateway_reactor_rounds_total", "Iterations of the event loops of the reactors.";
-        sends = "wk_gateway_socket_sends_total", "Writes to sockets: one for each connection and round.";
-        buffers_dry = "wk_gateway_receive_buffers_dry_total", "Reads that waited because all buffers of a reactor were in use.";
+        socket_sends = "wk_gateway_socket_sends_total", "Writes to sockets: one for each connection and round.";
+        buffers_exhausted = "wk_gateway_receive_buffers_dry_total", "Reads that waited because all buffers of a reactor were in use.";
         reads_paused = "wk_gateway_reads_paused_total", "Times that reading from a client was paused because of its buffered input.";
-        sends_starved = "wk_gateway_sends_starved_total", "SENDs held back because a link was full or no message ids were left.";
+        sends_blocked = "wk_gateway_sends_starved_total", "SENDs held back because a link was full or no message ids were left.";
         sends_ignored = "wk_gateway_sends_ignored_total", "SENDs of connections that are being kicked.";
         recvacks_ignored = "wk_gateway_recvacks_ignored_total", "RECVACKs of connections without an unacknowledged RECV: dropped.";
         ws_pings = "wk_gateway_ws_pings_total", "PINGs sent on silent WebSockets.";
-        sends_late = "wk_gateway_sends_late_total", "SENDs answered with reason 15 by the gateway because their deadline passed.";
-        answers_late = "wk_gateway_answers_late_total", "SENDACKs that came after the gateway had answered, or twice: dropped.";
+        sends_expired = "wk_gateway_sends_late_total", "SENDs answered with reason 15 by the gateway because their deadline passed.";
+        late_sendacks = "wk_gateway_answers_late_total", "SENDACKs that came after the gateway had answered, or twice: dropped.";
         output_orphans = "wk_gateway_output_orphans_total", "Answers and messages of workers for connections that are gone: dropped.";
         poisoned = "wk_gateway_items_poisoned_total", "Items that crashed two workers: refused and written to quarantine.";
         item_errors = "wk_gateway_item_errors_total", "Answers and messages of workers that could not be read: dropped.";
-        id_blocks = "wk_gateway_id_blocks_total", "Renewals of the lease for message ids.";
-        id_errors = "wk_gateway_id_errors_total", "Renewals that failed and were repeated.";
+        id_renewals = "wk_gateway_id_blocks_total", "Renewals of the lease for message ids.";
+        id_renewal_errors = "wk_gateway_id_errors_total", "Renewals that failed and were repeated.";
     }
     gauges {
         conns = "app_conn_count_total", "Open client connections of this gateway.";
         sessions = "wk_gateway_sessions", "Connections that are logged in.";
         in_flight = "wk_gateway_sends_in_flight", "SENDs that a worker has and that are not answered yet.";
-        ids = "wk_gateway_ids", "Message ids that can still be made before the lease is renewed.";
+        ids_available = "wk_gateway_ids", "Message ids that can still be made before the lease is renewed.";
         output_bytes = "wk_gateway_output_bytes", "Output that waits for all connections. Bound: limits.outboundTotalBytes.";
-        events = "wk_gateway_events", "Number of events in the last batch that a reactor passed to its hub.";
-        held = "wk_gateway_held", "1 while SENDs are held back because a link to a worker is full.";
+        event_batch_len = "wk_gateway_events", "Number of events in the last batch that a reactor passed to its hub.";
+        sends_held = "wk_gateway_held", "1 while SENDs are held back because a link to a worker is full.";
     }
     packets {
         connect = "app_conn_packet_count_total", "app_conn_packet_bytes_total", "CONNECTs, which are logins of clients, and their bytes.";

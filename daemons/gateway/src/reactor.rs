@@ -4,12 +4,12 @@
 //! reactor accepts its own connections, which saves a thread and a transfer.
 //!
 //! Modules:
-//! - `driver` is the interface to the kernel. [`sys`] implements it with io_uring (the only unsafe code), and `epoll` with epoll. `choice` selects
+//! - `driver` is the interface to the kernel. [`sys`] implements it with io_uring (the only unsafe code), and `epoll` with epoll. `driver_selection` selects
 //!   one of them for all reactors.
-//! - `run` is the loop, `command` carries out commands, and `slot` is the state of one socket.
-//! - `conn`, with `stream`, `frames`, `json` and `deadlines`, is the state machine of one connection. It does no I/O.
-//! - [`tls`], [`ws`], [`upgrade`], [`timer`] and [`buffer`] also do no I/O.
-//! - `room` limits the number of clients by the available file descriptors.
+//! - `event_loop` is the loop, `command` carries out commands, and `slot` is the state of one socket.
+//! - `conn`, with `stream`, `frames`, `json_rpc` and `deadlines`, is the state machine of one connection. It does no I/O.
+//! - [`tls`], [`ws`], [`ws_upgrade`], [`timer_wheel`] and [`buffer_pool`] also do no I/O.
+//! - `fd_limit` limits the number of clients by the available file descriptors.
 //! - `handover` passes connections to a new gateway program in the same process.
 //!
 //! Invariants
@@ -19,31 +19,31 @@
 //!   the end of the stream.
 
 mod accept;
-mod attend;
-mod choice;
 mod command;
 mod conn;
 mod deadlines;
 mod driver;
+mod driver_selection;
 mod epoll;
+mod event_loop;
+mod fd_limit;
 mod frames;
 mod handover;
-mod ids;
-mod json;
-mod pulse;
-mod record;
-mod room;
-mod run;
+mod json_rpc;
+mod liveness;
+mod message_ids;
 mod slot;
+mod socket_io;
 mod stream;
-mod subs;
+mod subscriptions;
 mod sys;
 mod tls;
+mod tls_record;
 
-pub mod buffer;
-pub mod timer;
-pub mod upgrade;
+pub mod buffer_pool;
+pub mod timer_wheel;
 pub mod ws;
+pub mod ws_upgrade;
 
 use std::io;
 use std::net::TcpListener;
@@ -54,31 +54,31 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use nix::sys::eventfd::{EfdFlags, EventFd};
-use wk_rpc::IdSupply;
+use wk_rpc::IdAllocator;
 
-pub use accept::Addresses;
-pub use choice::{Served, try_out};
-use driver::Options;
-pub use driver::{DriverError, Kind};
-pub use handover::{Halt, Left, Moved, Still};
-use pulse::HealthCheck;
-pub use pulse::Pulse;
+pub use accept::AddressLimiter;
+use driver::DriverOptions;
+pub use driver::{DriverError, DriverKind};
+pub use driver_selection::{DriverSelection, probe_driver};
+pub use handover::{ConnsHandover, FreezeRequest, FrozenReactors, RestoredConns};
+pub use liveness::Liveness;
+use liveness::ReactorProbe;
 pub use sys::RingError;
-pub use tls::Secure;
+pub use tls::TlsConfigs;
 
 use crate::config::Settings;
-use crate::exchange::{Command, EventHandler, Mailbox, Posted, Shared, Transport};
+use crate::messages::{Command, EventHandler, Mailbox, MailboxMessage, SharedState, Transport};
 use crate::metrics::Metrics;
 
-/// Pause before the creation of io_uring rings is retried after a lack of memory.
-const RINGS_PAUSE: Duration = Duration::from_millis(5);
+/// Delay before the creation of io_uring rings is retried after a lack of memory.
+const RING_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// Reactors could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The event descriptor could not be created.
     #[error("make the wake-up descriptor")]
-    Event(#[source] io::Error),
+    EventFd(#[source] io::Error),
     /// A thread could not be started.
     #[error("start a reactor thread")]
     Thread(#[source] io::Error),
@@ -89,7 +89,7 @@ pub enum StartError {
     #[error(
         "gateway.reactor is io_uring, but io_uring is not available ({cause}); fix this, or set gateway.reactor: auto to fall back to epoll"
     )]
-    Required {
+    IoUringRequired {
         /// Cause, and how to fix it.
         cause: String,
         /// Failed step.
@@ -98,40 +98,40 @@ pub enum StartError {
     },
     /// A thread ended before it reported whether its driver works.
     #[error("reactor thread ended at its start")]
-    Died,
+    ThreadDied,
     /// An option of a listener could not be set.
     #[error("prepare a listener")]
     Listener(#[source] io::Error),
 }
 
-/// Parts that every reactor gets.
+/// Dependencies of every reactor.
 #[derive(Debug, Clone)]
-pub struct Common {
+pub struct ReactorDeps {
     pub settings: Arc<Settings>,
     /// State shared with the hubs.
-    pub shared: Arc<Shared>,
+    pub shared: Arc<SharedState>,
     pub metrics: Metrics,
     /// Receives the events of all reactors.
     pub hub: Arc<dyn EventHandler>,
     /// Message ids for SENDs.
-    pub ids: IdSupply,
+    pub ids: IdAllocator,
     /// Certificates of the TLS listeners; `None`: there are no TLS listeners.
-    pub secure: Option<Secure>,
+    pub tls_configs: Option<TlsConfigs>,
 }
 
 /// The running reactors. Dropping the handle does not stop them: send [`Command::Drain`] to each.
 #[derive(Debug)]
 pub struct Reactors {
-    /// Reactors that hold connections; the index is [`crate::exchange::At::reactor`].
-    pub subs: Vec<Arc<Mailbox<Posted>>>,
+    /// Reactors that hold connections; the index is [`crate::messages::ConnLocation::reactor`].
+    pub sub_reactors: Vec<Arc<Mailbox<MailboxMessage>>>,
     /// Reactor that accepts connections: the only sub reactor, or a thread of its own when there are several.
-    pub main: Arc<Mailbox<Posted>>,
+    pub main: Arc<Mailbox<MailboxMessage>>,
     /// Index that the main reactor uses in its events.
     pub main_index: u16,
     /// Checks whether the loops of the reactors still run.
-    pub pulse: Pulse,
+    pub liveness: Liveness,
     /// The driver in use, and the reason if it is a fallback.
-    pub served: Served,
+    pub driver_selection: DriverSelection,
     threads: Vec<JoinHandle<()>>,
 }
 
@@ -140,40 +140,47 @@ impl Reactors {
     ///
     /// # Errors
     /// [`StartError`]. No thread is left running.
-    pub fn start(count: u16, listeners: Vec<(Transport, TcpListener)>, common: &Common) -> Result<Self, StartError> {
+    pub fn start(count: u16, listeners: Vec<(Transport, TcpListener)>, deps: &ReactorDeps) -> Result<Self, StartError> {
         for (_, listener) in &listeners {
             // Accepted sockets inherit `TCP_NODELAY`. With epoll the listener must be non-blocking, because another process may accept a connection
             // first.
             socket2::SockRef::from(listener).set_tcp_nodelay(true).map_err(StartError::Listener)?;
             listener.set_nonblocking(true).map_err(StartError::Listener)?;
         }
-        let until = Instant::now() + Duration::from_millis(common.settings.rings_within_ms);
+        let deadline = Instant::now() + Duration::from_millis(deps.settings.ring_retry_timeout_ms);
         let start = |kind| loop {
-            match stand(kind, count.max(1), common) {
-                Err(err) if err.lacks_memory() && Instant::now() < until => std::thread::park_timeout(RINGS_PAUSE),
-                started => break started,
+            match spawn_all(kind, count.max(1), deps) {
+                Err(err) if err.is_out_of_memory() && Instant::now() < deadline => std::thread::park_timeout(RING_RETRY_DELAY),
+                result => break result,
             }
         };
-        let (threads, served) = choice::choose(common.settings.reactor, start)?;
-        Ok(Self::go(threads, listeners, served))
+        let (threads, driver_selection) = driver_selection::select_driver(deps.settings.reactor, start)?;
+        Ok(Self::launch(threads, listeners, driver_selection))
     }
 
     /// Starts the loops of the threads. The last thread gets the listeners.
-    fn go(threads: Vec<Standing>, listeners: Vec<(Transport, TcpListener)>, served: Served) -> Self {
-        let mailboxes: Vec<_> = threads.iter().map(|t| Arc::clone(&t.check.mailbox)).collect();
+    fn launch(threads: Vec<SpawnedReactor>, listeners: Vec<(Transport, TcpListener)>, driver_selection: DriverSelection) -> Self {
+        let mailboxes: Vec<_> = threads.iter().map(|t| Arc::clone(&t.probe.mailbox)).collect();
         let (main, others) = mailboxes.split_last().expect("there is at least one reactor");
-        let subs = if others.is_empty() { &mailboxes[..] } else { others };
+        let sub_reactors = if others.is_empty() { &mailboxes[..] } else { others };
         let mut listeners = Some(listeners);
-        let (mut checks, mut handles) = (Vec::new(), Vec::new());
+        let (mut probes, mut handles) = (Vec::new(), Vec::new());
         for (index, thread) in threads.into_iter().enumerate() {
-            let own = if index == others.len() { listeners.take().unwrap_or_default() } else { Vec::new() };
+            let thread_listeners = if index == others.len() { listeners.take().unwrap_or_default() } else { Vec::new() };
             // This cannot fail, because the thread waits for this message.
-            drop(thread.go.send(own));
-            checks.push(thread.check);
+            drop(thread.start_tx.send(thread_listeners));
+            probes.push(thread.probe);
             handles.push(thread.handle);
         }
         let main_index = u16::try_from(others.len()).unwrap_or(u16::MAX);
-        Self { subs: subs.to_vec(), main: Arc::clone(main), main_index, pulse: Pulse(checks), served, threads: handles }
+        Self {
+            sub_reactors: sub_reactors.to_vec(),
+            main: Arc::clone(main),
+            main_index,
+            liveness: Liveness(probes),
+            driver_selection,
+            threads: handles,
+        }
     }
 
     /// Waits for the threads, which end after [`Command::Drain`].
@@ -183,11 +190,11 @@ impl Reactors {
 
     /// Drains all reactors: each half-closes its connections, closes them and ends.
     pub fn drain(&self) {
-        if usize::from(self.main_index) == self.subs.len() {
+        if usize::from(self.main_index) == self.sub_reactors.len() {
             self.main.post_one(Command::Drain);
         }
-        for sub in &self.subs {
-            sub.post_one(Command::Drain);
+        for reactor in &self.sub_reactors {
+            reactor.post_one(Command::Drain);
         }
     }
 
@@ -210,20 +217,20 @@ fn join(threads: impl IntoIterator<Item = JoinHandle<()>>) {
     }
 }
 
-/// Reactor thread whose driver is ready. It starts its loop when `go` delivers its listeners (the list may be empty). It exits if `go` is dropped.
-struct Standing {
-    check: HealthCheck,
-    go: SyncSender<Vec<(Transport, TcpListener)>>,
+/// Reactor thread whose driver is ready. It starts its loop when `start_tx` delivers its listeners (the list may be empty). It exits if `start_tx` is dropped.
+struct SpawnedReactor {
+    probe: ReactorProbe,
+    start_tx: SyncSender<Vec<(Transport, TcpListener)>>,
     handle: JoinHandle<()>,
 }
 
 /// Creates all threads with their drivers: the sub reactors, then the main reactor if there are several.
-fn stand(kind: Kind, count: u16, common: &Common) -> Result<Vec<Standing>, StartError> {
-    let addresses = Arc::new(Addresses::new(common.settings.per_address_max));
-    let mut threads: Vec<Standing> = Vec::new();
+fn spawn_all(driver_kind: DriverKind, count: u16, deps: &ReactorDeps) -> Result<Vec<SpawnedReactor>, StartError> {
+    let address_limiter = Arc::new(AddressLimiter::new(deps.settings.conns_per_address_max));
+    let mut threads: Vec<SpawnedReactor> = Vec::new();
     for index in 0..count + u16::from(count > 1) {
-        let targets = threads.iter().filter(|_| index == count).map(|t| Arc::clone(&t.check.mailbox)).collect();
-        match spawn(kind, index, count, targets, common, &addresses) {
+        let targets = threads.iter().filter(|_| index == count).map(|t| Arc::clone(&t.probe.mailbox)).collect();
+        match spawn(driver_kind, index, count, targets, deps, &address_limiter) {
             Ok(thread) => threads.push(thread),
             Err(err) => {
                 join(threads.into_iter().map(|thread| thread.handle));
@@ -236,49 +243,57 @@ fn stand(kind: Kind, count: u16, common: &Common) -> Result<Vec<Standing>, Start
 
 /// Starts a thread, and waits until its driver works.
 fn spawn(
-    kind: Kind,
+    driver_kind: DriverKind,
     index: u16,
-    reactors: u16,
-    targets: Vec<Arc<Mailbox<Posted>>>,
-    common: &Common,
-    addresses: &Arc<Addresses>,
-) -> Result<Standing, StartError> {
-    let event = EventFd::from_value_and_flags(0, EfdFlags::EFD_CLOEXEC).map_err(|e| StartError::Event(e.into()))?;
-    let event = Arc::new(event);
-    let waker = Arc::clone(&event);
+    reactor_count: u16,
+    targets: Vec<Arc<Mailbox<MailboxMessage>>>,
+    deps: &ReactorDeps,
+    address_limiter: &Arc<AddressLimiter>,
+) -> Result<SpawnedReactor, StartError> {
+    let wake_fd = EventFd::from_value_and_flags(0, EfdFlags::EFD_CLOEXEC).map_err(|e| StartError::EventFd(e.into()))?;
+    let wake_fd = Arc::new(wake_fd);
+    let waker = Arc::clone(&wake_fd);
     let mailbox = Arc::new(Mailbox::new(move || {
         if let Err(err) = waker.write(1) {
             tracing::error!(%err, "reactor was not woken");
         }
     }));
-    let check = HealthCheck { mailbox, ended: Arc::default() };
-    let common = common.clone();
-    let addresses = Arc::clone(addresses);
-    let own = check.clone();
-    let (report, started) = sync_channel(1);
-    let (go, told) = sync_channel(1);
+    let probe = ReactorProbe { mailbox, ended: Arc::default() };
+    let deps = deps.clone();
+    let address_limiter = Arc::clone(address_limiter);
+    let thread_check = probe.clone();
+    let (ready_tx, ready_rx) = sync_channel(1);
+    let (start_tx, start_rx) = sync_channel(1);
     let handle = std::thread::Builder::new()
         .name(format!("reactor-{index}"))
         .spawn(move || {
             // Create the driver on the thread that uses it, because only one thread may submit to a ring (`IORING_SETUP_SINGLE_ISSUER`).
-            let driver = match kind.driver(Options::of(targets.is_empty())) {
+            let driver = match driver_kind.create_driver(DriverOptions::new(targets.is_empty())) {
                 Ok(driver) => driver,
                 // Ignore a send error: it means that `spawn` no longer waits for the result.
-                Err(err) => return drop(report.send(Err(err))),
+                Err(err) => return drop(ready_tx.send(Err(err))),
             };
-            drop(report.send(Ok(())));
+            drop(ready_tx.send(Ok(())));
             // The channel closes if another reactor thread has failed to start. Then this thread exits, too.
-            let Ok(listeners) = told.recv() else { return };
-            let place = run::Place { index, reactors, mailbox: own.mailbox, event, targets, addresses, ended: own.ended };
-            run::Reactor::new(driver, place, listeners, common).run();
+            let Ok(listeners) = start_rx.recv() else { return };
+            let wiring = event_loop::Wiring {
+                index,
+                reactor_count,
+                mailbox: thread_check.mailbox,
+                wake_fd,
+                targets,
+                address_limiter,
+                ended: thread_check.ended,
+            };
+            event_loop::Reactor::new(driver, wiring, listeners, deps).run();
         })
         .map_err(StartError::Thread)?;
-    started.recv().map_err(|_| StartError::Died)??;
-    Ok(Standing { check, go, handle })
+    ready_rx.recv().map_err(|_| StartError::ThreadDied)??;
+    Ok(SpawnedReactor { probe, start_tx, handle })
 }
 
 /// Peer address of an accepted socket; the unspecified address if the peer is gone already.
-fn peer_of(socket: &OwnedFd) -> std::net::SocketAddr {
+fn peer_addr(socket: &OwnedFd) -> std::net::SocketAddr {
     let unknown = std::net::SocketAddr::from(([0, 0, 0, 0], 0));
     socket2::SockRef::from(socket).peer_addr().ok().and_then(|a| a.as_socket()).unwrap_or(unknown)
 }

@@ -11,13 +11,13 @@ use wk_wire::Version;
 use wk_wire::crypto::SessionKeys;
 use wk_wire::jsonrpc::{Dialect, Id};
 
-use crate::exchange::{At, Login};
+use crate::messages::{ConnLocation, Login};
 
 /// Progress of a login.
 #[derive(Debug)]
-pub enum State {
+pub enum LoginState {
     /// The user worker has the CONNECT.
-    Waiting {
+    Authenticating {
         /// JSON-RPC: id of the request.
         id: Option<Id>,
     },
@@ -36,8 +36,8 @@ pub enum State {
 #[derive(Debug)]
 pub struct Session {
     /// Location of the connection.
-    pub at: At,
-    pub state: State,
+    pub location: ConnLocation,
+    pub state: LoginState,
     pub uid: Box<str>,
     /// Bucket of the uid.
     pub bucket: Bucket,
@@ -59,9 +59,9 @@ pub struct Session {
     /// AES-CBC initialization vector.
     pub aes_iv: [u8; 16],
     /// The user has logged in with a valid token.
-    pub proven: bool,
+    pub has_valid_token: bool,
     /// Time of the login. Unit: monotonic ms.
-    pub since_ms: u64,
+    pub login_ms: u64,
     /// Data channels to which the connection has subscribed.
     pub channels: Option<Box<HashSet<Box<str>>>>,
 }
@@ -69,10 +69,10 @@ pub struct Session {
 impl Session {
     /// Creates a session for a CONNECT that goes to the user worker.
     #[must_use]
-    pub fn of(login: &mut Login) -> Self {
+    pub fn from_login(login: &mut Login) -> Self {
         Self {
-            at: login.at,
-            state: State::Waiting { id: login.id.take() },
+            location: login.location,
+            state: LoginState::Authenticating { id: login.id.take() },
             uid: login.connect.uid.as_str().into(),
             bucket: login.bucket,
             device_id: login.connect.device_id.as_str().into(),
@@ -84,15 +84,15 @@ impl Session {
             encrypted: false,
             aes_key: [0; 16],
             aes_iv: [0; 16],
-            proven: false,
-            since_ms: 0,
+            has_valid_token: false,
+            login_ms: 0,
             channels: None,
         }
     }
 
     /// True when the user worker has accepted the login.
     pub fn is_authenticated(&self) -> bool {
-        matches!(self.state, State::Registering { .. } | State::Open)
+        matches!(self.state, LoginState::Registering { .. } | LoginState::Open)
     }
 
     /// Returns the keys for encrypting payloads; `None`: this connection uses no payload encryption.
@@ -103,19 +103,19 @@ impl Session {
     }
 
     /// Item that tells push and user workers about the session.
-    pub fn item(&self) -> item::Session<'_> {
+    pub fn to_item(&self) -> item::Session<'_> {
         item::Session {
-            conn: self.at.conn,
+            conn: self.location.conn,
             version: self.version.get(),
             json: self.json,
             encrypted: self.encrypted,
             snake_case: self.dialect == Dialect::Both,
-            proven: self.proven,
+            has_valid_token: self.has_valid_token,
             device_flag: self.device_flag,
             device_level: self.device_level,
             aes_key: self.aes_key,
             aes_iv: self.aes_iv,
-            since_ms: self.since_ms,
+            login_ms: self.login_ms,
             uid: &self.uid,
             device_id: &self.device_id,
         }
@@ -126,7 +126,7 @@ impl Session {
     /// Serializes the session for the program that replaces this one in the same process.
     pub fn pack(&self) -> pb::SessionState {
         let Self {
-            at,
+            location,
             state,
             uid,
             bucket: _,
@@ -139,18 +139,18 @@ impl Session {
             encrypted,
             aes_key,
             aes_iv,
-            proven,
-            since_ms,
+            has_valid_token,
+            login_ms,
             channels,
         } = self;
         let (state, id, connack) = match state {
-            State::Waiting { id } => (0, id.as_ref(), Bytes::new()),
-            State::Registering { connack } => (1, None, connack.clone()),
-            State::Open => (2, None, Bytes::new()),
-            State::Refused => (3, None, Bytes::new()),
+            LoginState::Authenticating { id } => (0, id.as_ref(), Bytes::new()),
+            LoginState::Registering { connack } => (1, None, connack.clone()),
+            LoginState::Open => (2, None, Bytes::new()),
+            LoginState::Refused => (3, None, Bytes::new()),
         };
         pb::SessionState {
-            conn: at.conn.0,
+            conn: location.conn.0,
             state,
             id: id.map(|id| id.as_json().to_owned()),
             connack,
@@ -164,14 +164,14 @@ impl Session {
             encrypted: *encrypted,
             aes_key: Bytes::copy_from_slice(aes_key),
             aes_iv: Bytes::copy_from_slice(aes_iv),
-            proven: *proven,
-            since_ms: *since_ms,
+            proven: *has_valid_token,
+            since_ms: *login_ms,
             channels: channels.iter().flat_map(|all| all.iter()).map(ToString::to_string).collect(),
         }
     }
 
-    /// Restores a session. `at` is the new location of its connection. `None`: the state is invalid.
-    pub fn unpack(session: pb::SessionState, at: At) -> Option<Self> {
+    /// Restores a session. `location` is the new location of its connection. `None`: the state is invalid.
+    pub fn unpack(session: pb::SessionState, location: ConnLocation) -> Option<Self> {
         let pb::SessionState {
             conn: _,
             state,
@@ -187,23 +187,23 @@ impl Session {
             encrypted,
             aes_key,
             aes_iv,
-            proven,
-            since_ms,
+            proven: has_valid_token,
+            since_ms: login_ms,
             channels,
         } = session;
         let state = match (state, id) {
-            (0, Some(id)) => State::Waiting { id: Some(Id::from_json(&id)?) },
-            (0, None) => State::Waiting { id: None },
-            (1, _) => State::Registering { connack },
-            (2, _) => State::Open,
-            (3, _) => State::Refused,
+            (0, Some(id)) => LoginState::Authenticating { id: Some(Id::from_json(&id)?) },
+            (0, None) => LoginState::Authenticating { id: None },
+            (1, _) => LoginState::Registering { connack },
+            (2, _) => LoginState::Open,
+            (3, _) => LoginState::Refused,
             _ => return None,
         };
         let channels: HashSet<Box<str>> = channels.into_iter().map(Into::into).collect();
         Some(Self {
-            at,
+            location,
             state,
-            bucket: Bucket::of(&uid),
+            bucket: Bucket::for_key(&uid),
             uid: uid.into(),
             device_id: device_id.into(),
             device_flag: DeviceFlag(u8::try_from(device_flag).ok()?),
@@ -214,24 +214,24 @@ impl Session {
             encrypted,
             aes_key: aes_key.as_ref().try_into().ok()?,
             aes_iv: aes_iv.as_ref().try_into().ok()?,
-            proven,
-            since_ms,
+            has_valid_token,
+            login_ms,
             channels: (!channels.is_empty()).then(|| Box::new(channels)),
         })
     }
 }
 
 /// Sessions by connection id.
-pub type Registry = HashMap<ConnId, Session, BuildHasherDefault<NumberHasher>>;
+pub type SessionMap = HashMap<ConnId, Session, BuildHasherDefault<IdHasher>>;
 
 /// New locations of the connections that were taken over from the previous gateway program.
-pub type Places = HashMap<ConnId, At, BuildHasherDefault<NumberHasher>>;
+pub type ConnLocations = HashMap<ConnId, ConnLocation, BuildHasherDefault<IdHasher>>;
 
 /// Fast hasher for connection ids and message ids, with one multiplication. Clients cannot choose these ids, so they cannot provoke collisions.
 #[derive(Debug, Default, Clone, Copy)]
-pub struct NumberHasher(u64);
+pub struct IdHasher(u64);
 
-impl Hasher for NumberHasher {
+impl Hasher for IdHasher {
     fn finish(&self) -> u64 {
         self.0
     }
@@ -242,13 +242,13 @@ impl Hasher for NumberHasher {
         }
     }
 
-    fn write_u64(&mut self, number: u64) {
+    fn write_u64(&mut self, value: u64) {
         // `HashMap` uses the low bits of a hash for the position and the high bits for a tag, so both must depend on every input bit.
-        let mixed = (self.0 ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let mixed = (self.0 ^ value).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         self.0 = mixed ^ (mixed >> 32);
     }
 
-    fn write_i64(&mut self, number: i64) {
-        self.write_u64(number.cast_unsigned());
+    fn write_i64(&mut self, value: i64) {
+        self.write_u64(value.cast_unsigned());
     }
 }

@@ -6,29 +6,29 @@ use wk_types::ConnId;
 
 /// Counters for one direction of a connection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Flow {
+pub struct FlowCounters {
     /// Number of SENDs or RECVs.
     pub msgs: u32,
     /// Number of all binary frames or JSON-RPC messages.
     pub packets: u32,
-    /// Bytes of [`Flow::msgs`].
+    /// Bytes of [`FlowCounters::msgs`].
     pub msg_bytes: u64,
-    /// Bytes of [`Flow::packets`].
+    /// Bytes of [`FlowCounters::packets`].
     pub packet_bytes: u64,
 }
 
-impl Flow {
+impl FlowCounters {
     /// Counts a frame of any kind.
-    pub fn packet(&mut self, len: usize) {
+    pub fn record_packet(&mut self, len: usize) {
         self.packets = self.packets.saturating_add(1);
         self.packet_bytes += len as u64;
     }
 
     /// Counts a SEND or RECV, both as a message and as a packet.
-    pub fn message(&mut self, len: usize) {
+    pub fn record_message(&mut self, len: usize) {
         self.msgs = self.msgs.saturating_add(1);
         self.msg_bytes += len as u64;
-        self.packet(len);
+        self.record_packet(len);
     }
 }
 
@@ -36,9 +36,9 @@ impl Flow {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Traffic {
     /// From the client.
-    pub received: Flow,
+    pub received: FlowCounters,
     /// To the client.
-    pub sent: Flow,
+    pub sent: FlowCounters,
 }
 
 const _: () = assert!(size_of::<Traffic>() <= 48, "every idle connection pays for it");
@@ -46,14 +46,14 @@ const _: () = assert!(size_of::<Traffic>() <= 48, "every idle connection pays fo
 impl Traffic {
     /// Counters right after the login. COMPAT: the CONNACK counts as one sent packet of 0 bytes.
     pub const AFTER_LOGIN: Self = Self {
-        received: Flow { msgs: 0, packets: 0, msg_bytes: 0, packet_bytes: 0 },
-        sent: Flow { msgs: 0, packets: 1, msg_bytes: 0, packet_bytes: 0 },
+        received: FlowCounters { msgs: 0, packets: 0, msg_bytes: 0, packet_bytes: 0 },
+        sent: FlowCounters { msgs: 0, packets: 1, msg_bytes: 0, packet_bytes: 0 },
     };
 }
 
 /// State of a connection at one moment, as its reactor sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Seen {
+pub struct ConnStats {
     pub conn: ConnId,
     /// Address of the client, as far as it is known.
     pub peer: SocketAddr,
@@ -62,14 +62,14 @@ pub struct Seen {
     /// Output that waits for the client. Unit: bytes.
     pub pending_bytes: usize,
     /// Time when the client last sent something. Unit: monotonic ms.
-    pub active_ms: u64,
+    pub last_active_ms: u64,
 }
 
 /// One batch of a scan over a reactor's connections. A batch is a fixed range of slots, so no connection appears in two batches.
 #[derive(Debug, Default)]
-pub struct Part {
+pub struct StatsBatch {
     /// Connections that are not about to end.
-    pub seen: Vec<Seen>,
+    pub stats: Vec<ConnStats>,
     /// First slot of the next batch; `None`: this is the last batch.
-    pub next: Option<usize>,
+    pub next_slot: Option<usize>,
 }

@@ -2,28 +2,28 @@
 
 use bytes::Bytes;
 use wk_link::sender::Ticket;
-use wk_link::{Keep, Kind, LinkSet, Word};
-use wk_types::{Bucket, Place};
+use wk_link::{Keep, Kind, LinkSet, ResponseValidity};
+use wk_types::{Bucket, ProcessAddr};
 
 /// Sends items (messages on a link) to the workers, from any thread. Implemented by [`Links`], and by mocks in tests.
 pub trait Uplink: Send + Sync {
-    /// Sends an item to the user worker that owns the bucket. Returns a ticket for [`Uplink::settle_user`], or `None` while the bucket is moving to
+    /// Sends an item to the user worker that owns the bucket. Returns a ticket for [`Uplink::settle_user_item`], or `None` while the bucket is moving to
     /// another worker.
-    fn user(&self, bucket: Bucket, kind: Kind, body: Bytes, keep: Keep, token: u64) -> Option<Ticket>;
+    fn send_to_user_worker(&self, bucket: Bucket, kind: Kind, body: Bytes, keep: Keep, token: u64) -> Option<Ticket>;
     /// Sends an item to the push worker that owns the bucket.
-    fn push(&self, bucket: Bucket, kind: Kind, body: Bytes, keep: Keep, token: u64);
+    fn send_to_push_worker(&self, bucket: Bucket, kind: Kind, body: Bytes, keep: Keep, token: u64);
     /// Returns the push worker that currently owns the bucket. `None`: there is no owner, it is not known yet, or the bucket is moving. UNTIL 0.4: it
     /// is also `None` if a push worker does not support [`Kind::Receipts`].
-    fn push_owner(&self, bucket: Bucket) -> Option<Place>;
+    fn push_owner(&self, bucket: Bucket) -> Option<ProcessAddr>;
     /// Lets the links send the queued items.
     fn flush(&self);
-    /// Marks an item for a user worker as done (settled), so that the link does not send it again. Used when its answer has arrived on another link.
-    fn settle_user(&self, ticket: Ticket);
-    /// Returns whether answers of the user worker at `from` about users of this bucket are still valid. They are not if the bucket has moved to
+    /// Marks an item for a user worker as done (settled), so that the link does not send it again. Used when its response has arrived on another link.
+    fn settle_user_item(&self, ticket: Ticket);
+    /// Returns whether responses of the user worker at `from` about users of this bucket are still valid. They are not if the bucket has moved to
     /// another worker.
-    fn word(&self, from: Place, bucket: Bucket) -> Word;
+    fn response_validity(&self, from: ProcessAddr, bucket: Bucket) -> ResponseValidity;
     /// True when a link is full. No more SENDs may be sent then.
-    fn congested(&self) -> bool;
+    fn is_congested(&self) -> bool;
     /// Number of items that workers have not acknowledged (settled) yet.
     fn unsettled(&self) -> u64;
 }
@@ -36,16 +36,16 @@ pub struct Links {
 }
 
 impl Uplink for Links {
-    fn user(&self, bucket: Bucket, kind: Kind, body: Bytes, keep: Keep, token: u64) -> Option<Ticket> {
-        self.user.push_quietly(bucket, kind, body, keep, token)
+    fn send_to_user_worker(&self, bucket: Bucket, kind: Kind, body: Bytes, keep: Keep, token: u64) -> Option<Ticket> {
+        self.user.push_buffered(bucket, kind, body, keep, token)
     }
 
-    fn push(&self, bucket: Bucket, kind: Kind, body: Bytes, keep: Keep, token: u64) {
-        self.push.push_quietly(bucket, kind, body, keep, token);
+    fn send_to_push_worker(&self, bucket: Bucket, kind: Kind, body: Bytes, keep: Keep, token: u64) {
+        self.push.push_buffered(bucket, kind, body, keep, token);
     }
 
-    fn push_owner(&self, bucket: Bucket) -> Option<Place> {
-        self.push.owner(bucket).filter(|_| self.push.knows(Kind::Receipts))
+    fn push_owner(&self, bucket: Bucket) -> Option<ProcessAddr> {
+        self.push.owner(bucket).filter(|_| self.push.supports(Kind::Receipts))
     }
 
     fn flush(&self) {
@@ -53,16 +53,16 @@ impl Uplink for Links {
         self.push.flush();
     }
 
-    fn settle_user(&self, ticket: Ticket) {
+    fn settle_user_item(&self, ticket: Ticket) {
         self.user.settle(ticket);
     }
 
-    fn word(&self, from: Place, bucket: Bucket) -> Word {
-        self.user.word(from, bucket)
+    fn response_validity(&self, from: ProcessAddr, bucket: Bucket) -> ResponseValidity {
+        self.user.response_validity(from, bucket)
     }
 
-    fn congested(&self) -> bool {
-        self.user.congested() || self.push.congested()
+    fn is_congested(&self) -> bool {
+        self.user.is_congested() || self.push.is_congested()
     }
 
     fn unsettled(&self) -> u64 {

@@ -1,4 +1,4 @@
-//! A *binding* lets a plugin answer the messages to a user. The cluster stores the bindings. This module keeps a copy, from which the push workers
+//! A *binding* lets a plugin answer the messages to a user. The cluster stores the bindings. This module keeps a cache, from which the push workers
 //! learn which users are bound.
 
 use std::collections::BTreeMap;
@@ -7,62 +7,62 @@ use std::sync::Arc;
 use tokio::sync::{Mutex, watch};
 use wk_proto::Binding;
 use wk_proto::cluster::v1 as pb;
-use wk_rpc::{CallError, ClusterData};
+use wk_rpc::{CallError, ClusterDataClient};
 
-use crate::limits::BINDINGS_PAGE;
+use crate::limits::BINDINGS_PAGE_SIZE;
 
 /// For each uid, the plugins that answer for it (`plugin_no`).
-pub(crate) type Bound = BTreeMap<String, Vec<String>>;
+pub(crate) type PluginsByUser = BTreeMap<String, Vec<String>>;
 
-/// Copy of the bindings. Each time it is loaded, it gets a new version.
+/// Cache of the bindings. Each time it is loaded, it gets a new version.
 #[derive(Debug, Default)]
 pub(crate) struct Bindings {
-    current: watch::Sender<(u64, Arc<Bound>)>,
+    current: watch::Sender<(u64, Arc<PluginsByUser>)>,
     /// Newest version that all push workers have.
-    told: watch::Sender<u64>,
+    delivered_version: watch::Sender<u64>,
     /// Held during a load, so that an older result cannot overwrite a newer one.
-    loading: Mutex<()>,
+    load_lock: Mutex<()>,
 }
 
 impl Bindings {
-    /// Loads all bindings from the cluster, and returns the new version of the copy.
+    /// Loads all bindings from the cluster, and returns the new version of the cache.
     ///
     /// # Errors
-    /// [`CallError`]. Then the copy is unchanged.
-    pub(crate) async fn load(&self, data: &ClusterData) -> Result<u64, CallError> {
-        let _loading = self.loading.lock().await;
-        let (mut bound, mut after) = (Bound::new(), String::new());
+    /// [`CallError`]. Then the cache is unchanged.
+    pub(crate) async fn load(&self, cluster: &ClusterDataClient) -> Result<u64, CallError> {
+        let _guard = self.load_lock.lock().await;
+        let (mut by_user, mut after) = (PluginsByUser::new(), String::new());
         loop {
-            let page = data.scan(pb::ScanRequest { list: Some(Binding::list()), after, limit: BINDINGS_PAGE }).await?;
+            let page = cluster.scan(pb::ScanRequest { list: Some(Binding::list_key()), after, limit: BINDINGS_PAGE_SIZE }).await?;
             after = page.members.last().map(|member| member.uid.clone()).unwrap_or_default();
             for binding in page.members.iter().filter_map(|member| Binding::parse(&member.uid)) {
-                bound.entry(binding.uid).or_default().push(binding.no);
+                by_user.entry(binding.uid).or_default().push(binding.plugin_no);
             }
             if !page.more || after.is_empty() {
                 break;
             }
         }
-        self.current.send_modify(|(version, current)| (*version, *current) = (*version + 1, Arc::new(bound)));
+        self.current.send_modify(|(version, current)| (*version, *current) = (*version + 1, Arc::new(by_user)));
         Ok(self.current.borrow().0)
     }
 
-    pub(crate) fn get(&self) -> Arc<Bound> {
+    pub(crate) fn get(&self) -> Arc<PluginsByUser> {
         Arc::clone(&self.current.borrow().1)
     }
 
-    /// Returns a receiver that is notified when the copy changes.
-    pub(crate) fn follow(&self) -> watch::Receiver<(u64, Arc<Bound>)> {
+    /// Returns a receiver that is notified when the cache changes.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<(u64, Arc<PluginsByUser>)> {
         self.current.subscribe()
     }
 
     /// Records that all push workers have this version.
-    pub(crate) fn told(&self, version: u64) {
-        self.told.send_replace(version);
+    pub(crate) fn mark_delivered(&self, version: u64) {
+        self.delivered_version.send_replace(version);
     }
 
     /// Waits until all push workers have this version.
-    pub(crate) async fn known(&self, version: u64) {
+    pub(crate) async fn wait_delivered(&self, version: u64) {
         // Never fails, because the sender is in `self`.
-        self.told.subscribe().wait_for(|told| *told >= version).await.ok();
+        self.delivered_version.subscribe().wait_for(|delivered| *delivered >= version).await.ok();
     }
 }

@@ -9,24 +9,24 @@ use wk_proto::plugin::v1 as pb;
 
 use crate::conn::{CallError, Conn};
 use crate::host::Host;
-use crate::registry::{Absent, Method};
+use crate::registry::{Method, Unavailable};
 
 /// Number of durations that are kept for the median and the 99th percentile.
-const RECENT: usize = 200;
+const LATENCY_SAMPLES: usize = 200;
 /// A failed call is shown to operators for this time, unless a later call succeeds.
-const TROUBLE_SHOWN: Duration = Duration::from_secs(60);
+const ERROR_SHOWN_FOR: Duration = Duration::from_secs(60);
 
 /// A plugin that can be called now.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Callee {
+pub(crate) struct ReadyPlugin {
     /// `plugin_no`, such as `wk.plugin.search`.
-    pub(crate) no: String,
+    pub(crate) plugin_no: String,
     pub(crate) conn: Conn,
 }
 
 /// Statistics of the calls to one method, since the start of the host.
 #[derive(Debug, Default)]
-pub(crate) struct Tally {
+pub(crate) struct CallStats {
     calls: u64,
     failed: u64,
     /// Number of messages that wait for the plugin.
@@ -34,31 +34,31 @@ pub(crate) struct Tally {
     /// Number of messages that were dropped.
     pub(crate) dropped: u64,
     /// Durations of the last successful calls.
-    recent: VecDeque<Duration>,
+    latencies: VecDeque<Duration>,
     /// Time and error of the last call, if it failed.
-    failure: Option<(Instant, CallError)>,
+    last_error: Option<(Instant, CallError)>,
 }
 
-impl Tally {
+impl CallStats {
     /// Records the duration and result of a call.
-    pub(crate) fn note(&mut self, took: Duration, failed: bool) {
+    pub(crate) fn record(&mut self, elapsed: Duration, failed: bool) {
         self.calls += 1;
         self.failed += u64::from(failed);
         if !failed {
-            self.recent.truncate(RECENT - 1);
-            self.recent.push_front(took);
+            self.latencies.truncate(LATENCY_SAMPLES - 1);
+            self.latencies.push_front(elapsed);
         }
     }
 
     /// Stores the error of the last call, or `None` after a success. A lost connection is not stored, because the end of a process is reported
     /// elsewhere.
-    pub(crate) fn keep(&mut self, failure: Option<CallError>) {
-        self.failure = failure.filter(|err| *err != CallError::Disconnected).map(|err| (Instant::now(), err));
+    pub(crate) fn set_last_error(&mut self, error: Option<CallError>) {
+        self.last_error = error.filter(|err| *err != CallError::Disconnected).map(|err| (Instant::now(), err));
     }
 
     /// Returns the error of the last call, if it is recent or messages are still waiting.
-    pub(crate) fn trouble(&self, now: Instant) -> Option<String> {
-        let (_, err) = self.failure.as_ref().filter(|(at, _)| self.waiting > 0 || now < *at + TROUBLE_SHOWN)?;
+    pub(crate) fn recent_error(&self, now: Instant) -> Option<String> {
+        let (_, err) = self.last_error.as_ref().filter(|(failed_at, _)| self.waiting > 0 || now < *failed_at + ERROR_SHOWN_FOR)?;
         Some(match self.waiting {
             0 => err.to_string(),
             1 => format!("{err}; 1 message waits"),
@@ -67,18 +67,19 @@ impl Tally {
     }
 
     /// Returns the statistics for operators. `None`: there are none.
-    pub(crate) fn shown(&self, method: Method, paused: bool) -> Option<pb::Calls> {
-        let mut recent: Vec<_> = self.recent.iter().collect();
-        recent.sort_unstable();
-        let at =
-            |percent: usize| recent.get(recent.len() * percent / 100).map_or(0, |took| u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
-        let told = self.calls + self.waiting + self.dropped > 0;
-        told.then(|| pb::Calls {
+    pub(crate) fn to_proto(&self, method: Method, paused: bool) -> Option<pb::Calls> {
+        let mut sorted: Vec<_> = self.latencies.iter().collect();
+        sorted.sort_unstable();
+        let percentile = |percent: usize| {
+            sorted.get(sorted.len() * percent / 100).map_or(0, |elapsed| u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX))
+        };
+        let has_data = self.calls + self.waiting + self.dropped > 0;
+        has_data.then(|| pb::Calls {
             method: method.name().to_owned(),
             calls: self.calls,
             failed: self.failed,
-            median_us: at(50),
-            p99_us: at(99),
+            median_us: percentile(50),
+            p99_us: percentile(99),
             waiting: self.waiting,
             dropped: self.dropped,
             paused,
@@ -91,35 +92,35 @@ impl Host {
     ///
     /// # Cancel safety
     /// See [`Conn::call`].
-    pub(crate) async fn call(&self, callee: &Callee, method: Method, body: Bytes, deadline: Instant) -> Result<Bytes, CallError> {
-        let began = Instant::now();
-        let answer = callee.conn.call(method.path(), body, deadline).await;
-        let took = began.elapsed();
-        self.metrics().calls.at(method as usize, usize::from(answer.is_err())).inc();
-        self.metrics().seconds.at(method as usize).observe(took.as_secs_f64());
-        if let Some(plugin) = self.registry().get_mut(&callee.no) {
-            let tally = plugin.tally(method);
-            tally.note(took, answer.is_err());
-            tally.keep(answer.as_ref().err().cloned());
+    pub(crate) async fn call(&self, target: &ReadyPlugin, method: Method, body: Bytes, deadline: Instant) -> Result<Bytes, CallError> {
+        let started_at = Instant::now();
+        let response = target.conn.call(method.path(), body, deadline).await;
+        let elapsed = started_at.elapsed();
+        self.metrics().calls.at(method as usize, usize::from(response.is_err())).inc();
+        self.metrics().call_seconds.at(method as usize).observe(elapsed.as_secs_f64());
+        if let Some(plugin) = self.registry().get_mut(&target.plugin_no) {
+            let stats = plugin.stats_mut(method);
+            stats.record(elapsed, response.is_err());
+            stats.set_last_error(response.as_ref().err().cloned());
         }
-        answer
+        response
     }
 
     /// Returns the plugin if it can be called. Waits only if the plugin is warming up after its start, and fails at once in all other cases. Used
-    /// when a user is waiting for the answer.
-    pub(crate) async fn callee(&self, no: &str) -> Result<Callee, Absent> {
-        let mut changes = self.changes();
+    /// when a user is waiting for the response.
+    pub(crate) async fn ready_plugin(&self, plugin_no: &str) -> Result<ReadyPlugin, Unavailable> {
+        let mut changes = self.watch_changes();
         loop {
             changes.mark_unchanged();
-            let found = self.registry().get(no).ok_or(Absent::Unknown)?.callable(Instant::now()).cloned();
+            let found = self.registry().get(plugin_no).ok_or(Unavailable::Unknown)?.ready_conn(Instant::now()).cloned();
             match found {
-                Ok(conn) => return Ok(Callee { no: no.to_owned(), conn }),
+                Ok(conn) => return Ok(ReadyPlugin { plugin_no: plugin_no.to_owned(), conn }),
                 // Cancel-safe: both futures only wait.
-                Err(Absent::Warming(until)) => tokio::select! {
-                    () = tokio::time::sleep_until(until) => {}
+                Err(Unavailable::WarmingUp(ready_at)) => tokio::select! {
+                    () = tokio::time::sleep_until(ready_at) => {}
                     _ = changes.changed() => {}
                 },
-                Err(absent) => return Err(absent),
+                Err(reason) => return Err(reason),
             }
         }
     }
@@ -128,12 +129,12 @@ impl Host {
     ///
     /// # Cancel safety
     /// Cancelling loses nothing.
-    pub(crate) async fn callee_at_last(&self, no: &str) -> Callee {
-        let mut changes = self.changes();
+    pub(crate) async fn wait_ready_plugin(&self, plugin_no: &str) -> ReadyPlugin {
+        let mut changes = self.watch_changes();
         loop {
             changes.mark_unchanged();
-            if let Ok(callee) = self.callee(no).await {
-                return callee;
+            if let Ok(plugin) = self.ready_plugin(plugin_no).await {
+                return plugin;
             }
             // This never fails, because the sender lives as long as the host.
             changes.changed().await.ok();
@@ -146,26 +147,26 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn operators_see_what_is_wrong_as_long_as_it_is() {
-        let (mut tally, now) = (Tally::default(), Instant::now());
-        assert_eq!(tally.trouble(now), None);
-        tally.keep(Some(CallError::Timeout));
-        assert_eq!(tally.trouble(now).unwrap(), "plugin does not answer in time");
-        let later = now + 2 * TROUBLE_SHOWN;
-        assert_eq!(tally.trouble(later), None, "nothing has been asked since");
-        tally.waiting = 2;
-        assert_eq!(tally.trouble(later).unwrap(), "plugin does not answer in time; 2 messages wait");
-        tally.keep(None);
-        assert_eq!(tally.trouble(later), None);
+    async fn last_error_is_shown_while_recent_or_backlogged() {
+        let (mut stats, now) = (CallStats::default(), Instant::now());
+        assert_eq!(stats.recent_error(now), None);
+        stats.set_last_error(Some(CallError::Timeout));
+        assert_eq!(stats.recent_error(now).unwrap(), "plugin does not answer in time");
+        let later = now + 2 * ERROR_SHOWN_FOR;
+        assert_eq!(stats.recent_error(later), None, "nothing has been asked since");
+        stats.waiting = 2;
+        assert_eq!(stats.recent_error(later).unwrap(), "plugin does not answer in time; 2 messages wait");
+        stats.set_last_error(None);
+        assert_eq!(stats.recent_error(later), None);
     }
 
     #[test]
-    fn operators_see_how_calls_went() {
-        let mut tally = Tally::default();
-        assert_eq!(tally.shown(Method::Send, false), None);
-        (1..=300).for_each(|ms| tally.note(Duration::from_millis(ms), false));
-        tally.note(Duration::from_secs(9), true);
-        let shown = tally.shown(Method::Send, true).unwrap();
-        assert_eq!((shown.calls, shown.failed, shown.median_us, shown.p99_us, shown.paused), (301, 1, 201_000, 299_000, true));
+    fn stats_report_counts_and_percentiles() {
+        let mut stats = CallStats::default();
+        assert_eq!(stats.to_proto(Method::Send, false), None);
+        (1..=300).for_each(|ms| stats.record(Duration::from_millis(ms), false));
+        stats.record(Duration::from_secs(9), true);
+        let proto = stats.to_proto(Method::Send, true).unwrap();
+        assert_eq!((proto.calls, proto.failed, proto.median_us, proto.p99_us, proto.paused), (301, 1, 201_000, 299_000, true));
     }
 }

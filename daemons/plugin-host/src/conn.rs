@@ -1,4 +1,4 @@
-//! One connection of a plugin: frames to be sent, and calls that wait for their answers.
+//! One connection of a plugin: frames to be sent, and calls that wait for their responses.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,10 +11,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::envelope::{Envelope, Status};
-use crate::limits::{CALLS_MAX, IDLE_EVERY};
+use crate::limits::{CALLS_IN_FLIGHT_MAX, IDLE_POLL_INTERVAL};
 use crate::outbox::Outbox;
 
-/// Reason why a call has no usable answer.
+/// Reason why a call has no usable response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CallError {
     /// The connection has ended. The plugin may have carried out the request.
@@ -29,12 +29,12 @@ pub(crate) enum CallError {
     /// The plugin answered with an error.
     #[error("plugin failed: {0}")]
     Failed(String),
-    /// The answer cannot be decoded.
+    /// The response cannot be decoded.
     #[error("the plugin's answer cannot be read")]
-    Unreadable,
+    BadResponse,
 }
 
-/// Creates request ids. An answer may arrive on a later connection than its request, and plugins may outlive the host. So an id is never reused, not
+/// Creates request ids. A response may arrive on a later connection than its request, and plugins may outlive the host. So an id is never reused, not
 /// even after a restart of the host.
 #[derive(Debug)]
 pub(crate) struct RequestIds(AtomicU64);
@@ -64,8 +64,8 @@ struct Inner {
     ids: Arc<RequestIds>,
     outbox: Outbox,
     /// Calls in flight, by request id.
-    waiting: Mutex<HashMap<u64, oneshot::Sender<Result<Bytes, CallError>>>>,
-    ended: CancellationToken,
+    in_flight: Mutex<HashMap<u64, oneshot::Sender<Result<Bytes, CallError>>>>,
+    closed: CancellationToken,
 }
 
 impl PartialEq for Conn {
@@ -78,9 +78,9 @@ impl Conn {
     /// Creates a connection to the process `pid`.
     pub(crate) fn new(pid: Option<u32>, ids: Arc<RequestIds>) -> Self {
         let outbox = Outbox::default();
-        let waiting = Mutex::default();
-        let ended = CancellationToken::new();
-        Self { inner: Arc::new(Inner { pid, ids, outbox, waiting, ended }) }
+        let in_flight = Mutex::default();
+        let closed = CancellationToken::new();
+        Self { inner: Arc::new(Inner { pid, ids, outbox, in_flight, closed }) }
     }
 
     pub(crate) fn pid(&self) -> Option<u32> {
@@ -93,81 +93,81 @@ impl Conn {
     }
 
     /// Completes when the connection must end or has ended.
-    pub(crate) async fn ended(&self) {
-        self.inner.ended.cancelled().await;
+    pub(crate) async fn closed(&self) {
+        self.inner.closed.cancelled().await;
     }
 
     /// True when the connection must end or has ended.
-    pub(crate) fn has_ended(&self) -> bool {
-        self.inner.ended.is_cancelled()
+    pub(crate) fn is_closed(&self) -> bool {
+        self.inner.closed.is_cancelled()
     }
 
     /// Ends the connection. Calls in flight fail at once.
-    pub(crate) fn end(&self) {
-        self.inner.ended.cancel();
-        self.inner.waiting.lock().clear();
+    pub(crate) fn close(&self) {
+        self.inner.closed.cancel();
+        self.inner.in_flight.lock().clear();
     }
 
-    /// Sends a frame that needs no answer.
-    pub(crate) fn tell(&self, envelope: &Envelope) -> Result<(), CallError> {
-        if self.has_ended() {
+    /// Sends a frame that needs no response.
+    pub(crate) fn send(&self, envelope: &Envelope) -> Result<(), CallError> {
+        if self.is_closed() {
             return Err(CallError::Disconnected);
         }
         self.inner.outbox.push(envelope.encode()).map_err(|_| CallError::Busy)
     }
 
-    /// Sends a request without waiting for the answer.
-    pub(crate) fn ask(&self, path: &str, body: Bytes) -> Result<(), CallError> {
-        self.tell(&Envelope::Request { id: self.inner.ids.next(), path: path.to_owned(), body })
+    /// Sends a request without waiting for the response.
+    pub(crate) fn send_request(&self, path: &str, body: Bytes) -> Result<(), CallError> {
+        self.send(&Envelope::Request { id: self.inner.ids.next(), path: path.to_owned(), body })
     }
 
-    /// Sends a request and waits for its answer until `deadline`.
+    /// Sends a request and waits for its response until `deadline`.
     ///
     /// # Cancel safety
-    /// After a cancelled call the answer is ignored. The plugin may still carry out the request.
+    /// After a cancelled call the response is ignored. The plugin may still carry out the request.
     pub(crate) async fn call(&self, path: &str, body: Bytes, deadline: Instant) -> Result<Bytes, CallError> {
-        let (answer, answered) = oneshot::channel();
-        let call = Call { conn: self, id: self.inner.ids.next() };
+        let (response, response_rx) = oneshot::channel();
+        let guard = CallGuard { conn: self, id: self.inner.ids.next() };
         {
-            let mut waiting = self.inner.waiting.lock();
-            if waiting.len() >= CALLS_MAX {
+            let mut in_flight = self.inner.in_flight.lock();
+            if in_flight.len() >= CALLS_IN_FLIGHT_MAX {
                 return Err(CallError::Busy);
             }
-            waiting.insert(call.id, answer);
+            in_flight.insert(guard.id, response);
         }
-        self.tell(&Envelope::Request { id: call.id, path: path.to_owned(), body })?;
-        match timeout_at(deadline, answered).await {
-            Ok(Ok(answer)) => answer,
+        self.send(&Envelope::Request { id: guard.id, path: path.to_owned(), body })?;
+        match timeout_at(deadline, response_rx).await {
+            Ok(Ok(response)) => response,
             Ok(Err(_)) => Err(CallError::Disconnected),
             Err(_) => Err(CallError::Timeout),
         }
     }
 
     /// Waits until no call is in flight, but not longer than until `deadline`.
-    pub(crate) async fn idle(&self, deadline: Instant) {
-        while !self.inner.waiting.lock().is_empty() && Instant::now() < deadline {
-            sleep(IDLE_EVERY).await;
+    pub(crate) async fn wait_idle(&self, deadline: Instant) {
+        while !self.inner.in_flight.lock().is_empty() && Instant::now() < deadline {
+            sleep(IDLE_POLL_INTERVAL).await;
         }
     }
 
-    /// Passes an answer to its call. Returns false when no call waits for it.
-    pub(crate) fn answered(&self, id: u64, status: Status, body: Bytes) -> bool {
-        let Some(waits) = self.inner.waiting.lock().remove(&id) else { return false };
-        let failed = || CallError::Failed(String::from_utf8_lossy(&body).chars().take(500).collect());
-        let answer = if status == Status::OK { Ok(body.clone()) } else { Err(failed()) };
-        waits.send(answer).is_ok()
+    /// Passes a response to its call. Returns false when no call waits for it.
+    pub(crate) fn complete_call(&self, id: u64, status: Status, body: Bytes) -> bool {
+        let Some(response_tx) = self.inner.in_flight.lock().remove(&id) else { return false };
+        let to_error = || CallError::Failed(String::from_utf8_lossy(&body).chars().take(500).collect());
+        let response = if status == Status::OK { Ok(body.clone()) } else { Err(to_error()) };
+        response_tx.send(response).is_ok()
     }
 }
 
 /// A call in flight. Dropping it removes the call from the table.
-struct Call<'a> {
+struct CallGuard<'a> {
     conn: &'a Conn,
     id: u64,
 }
 
-impl Drop for Call<'_> {
+impl Drop for CallGuard<'_> {
     fn drop(&mut self) {
-        self.conn.inner.waiting.lock().remove(&self.id);
+        self.conn.inner.in_flight.lock().remove(&self.id);
     }
 }
 
@@ -181,36 +181,36 @@ mod tests {
         Conn::new(None, Arc::new(RequestIds::new(7)))
     }
 
-    fn in_a_second() -> Instant {
+    fn deadline_in_1s() -> Instant {
         Instant::now() + Duration::from_secs(1)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_answer_finds_its_call_and_a_late_one_none() {
+    async fn response_completes_its_call_and_late_one_is_ignored() {
         let conn = conn();
-        let first = 7 << 20;
-        let answer = async {
+        let first_id = 7 << 20;
+        let respond = async {
             tokio::task::yield_now().await;
-            assert!(conn.answered(first, Status::OK, Bytes::from_static(b"a")));
-            assert!(!conn.answered(first, Status::OK, Bytes::new()), "once");
+            assert!(conn.complete_call(first_id, Status::OK, Bytes::from_static(b"a")));
+            assert!(!conn.complete_call(first_id, Status::OK, Bytes::new()), "once");
         };
-        let (called, ()) = tokio::join!(conn.call("/x", Bytes::new(), in_a_second()), answer);
-        assert_eq!(called, Ok(Bytes::from_static(b"a")));
-        assert_eq!(conn.call("/x", Bytes::new(), in_a_second()).await, Err(CallError::Timeout));
-        assert!(!conn.answered(first + 1, Status::OK, Bytes::new()), "nobody waits any more");
-        assert!(conn.inner.waiting.lock().is_empty());
+        let (result, ()) = tokio::join!(conn.call("/x", Bytes::new(), deadline_in_1s()), respond);
+        assert_eq!(result, Ok(Bytes::from_static(b"a")));
+        assert_eq!(conn.call("/x", Bytes::new(), deadline_in_1s()).await, Err(CallError::Timeout));
+        assert!(!conn.complete_call(first_id + 1, Status::OK, Bytes::new()), "nobody waits any more");
+        assert!(conn.inner.in_flight.lock().is_empty());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_end_of_the_connection_fails_what_is_under_way() {
+    async fn close_fails_calls_in_flight() {
         let conn = conn();
-        let began = Instant::now();
-        let end = async {
+        let started_at = Instant::now();
+        let close = async {
             tokio::task::yield_now().await;
-            conn.end();
+            conn.close();
         };
-        let (called, ()) = tokio::join!(conn.call("/x", Bytes::new(), in_a_second()), end);
-        assert_eq!((called, began.elapsed()), (Err(CallError::Disconnected), Duration::ZERO));
-        assert_eq!(conn.call("/x", Bytes::new(), in_a_second()).await, Err(CallError::Disconnected));
+        let (result, ()) = tokio::join!(conn.call("/x", Bytes::new(), deadline_in_1s()), close);
+        assert_eq!((result, started_at.elapsed()), (Err(CallError::Disconnected), Duration::ZERO));
+        assert_eq!(conn.call("/x", Bytes::new(), deadline_in_1s()).await, Err(CallError::Disconnected));
     }
 }

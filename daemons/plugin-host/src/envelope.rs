@@ -4,7 +4,7 @@
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut, TryGetError};
 
-use crate::frames::{HEAD_BYTES, HEARTBEAT, Kind, MAGIC};
+use crate::frames::{FrameKind, HEADER_BYTES, HEARTBEAT, MAGIC};
 
 /// Result of a request. If it is not [`Status::OK`], the body is an error text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,7 +16,7 @@ impl Status {
     pub(crate) const NOT_FOUND: Self = Self(2);
 }
 
-/// Decoded content of a frame. Each side chooses the ids of its own requests. An answer has the same id as its request.
+/// Decoded content of a frame. Each side chooses the ids of its own requests. A response has the same id as its request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Envelope {
     /// First frame of a plugin. `uid` identifies the plugin, such as `wk.plugin.assistant` (`plugin_no` in the API).
@@ -43,7 +43,7 @@ pub(crate) enum Envelope {
         timestamp_ms: i64,
         body: Bytes,
     },
-    /// A message that needs no answer.
+    /// A message that needs no response.
     Message {
         id: u64,
         /// Type of the message.
@@ -55,51 +55,55 @@ pub(crate) enum Envelope {
 
 /// The content of a frame does not fit its type. The connection can still be used.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Malformed {
+pub(crate) enum DecodeError {
     #[error("the content is too short")]
-    Short,
+    Truncated,
     #[error("a text is not UTF-8")]
-    Text,
+    InvalidUtf8,
     #[error("unknown type {0}")]
-    Type(u8),
+    UnknownType(u8),
 }
 
-impl From<TryGetError> for Malformed {
+impl From<TryGetError> for DecodeError {
     fn from(_: TryGetError) -> Self {
-        Self::Short
+        Self::Truncated
     }
 }
 
 impl Envelope {
     /// Decodes the content of a frame.
-    pub(crate) fn decode(kind: u8, mut content: Bytes) -> Result<Self, Malformed> {
-        let c = &mut content;
-        let kinds = [Kind::Connect, Kind::Connack, Kind::Request, Kind::Response, Kind::Message];
-        let kind = kinds.into_iter().find(|known| *known as u8 == kind).ok_or(Malformed::Type(kind))?;
-        let id = c.try_get_u64_le()?;
+    pub(crate) fn decode(kind: u8, mut content: Bytes) -> Result<Self, DecodeError> {
+        let buf = &mut content;
+        let kinds = [FrameKind::Connect, FrameKind::Connack, FrameKind::Request, FrameKind::Response, FrameKind::Message];
+        let kind = kinds.into_iter().find(|known| *known as u8 == kind).ok_or(DecodeError::UnknownType(kind))?;
+        let id = buf.try_get_u64_le()?;
         Ok(match kind {
-            Kind::Connect => Self::Connect { id, uid: text(c)?, token: text(c)?, body: body(c)? },
-            Kind::Connack => Self::Connack { id, status: Status(c.try_get_u8()?), body: body(c)? },
-            Kind::Request => Self::Request { id, path: text(c)?, body: body(c)? },
-            Kind::Response => Self::Response { id, status: Status(c.try_get_u8()?), timestamp_ms: c.try_get_i64_le()?, body: body(c)? },
-            Kind::Message => Self::Message { id, kind: c.try_get_u32_le()?, timestamp_ms: c.try_get_u64_le()?, body: body(c)? },
+            FrameKind::Connect => Self::Connect { id, uid: get_text(buf)?, token: get_text(buf)?, body: get_body(buf)? },
+            FrameKind::Connack => Self::Connack { id, status: Status(buf.try_get_u8()?), body: get_body(buf)? },
+            FrameKind::Request => Self::Request { id, path: get_text(buf)?, body: get_body(buf)? },
+            FrameKind::Response => {
+                Self::Response { id, status: Status(buf.try_get_u8()?), timestamp_ms: buf.try_get_i64_le()?, body: get_body(buf)? }
+            }
+            FrameKind::Message => {
+                Self::Message { id, kind: buf.try_get_u32_le()?, timestamp_ms: buf.try_get_u64_le()?, body: get_body(buf)? }
+            }
         })
     }
 
     /// Encodes the whole frame.
     pub(crate) fn encode(&self) -> Bytes {
         match self {
-            Self::Connect { id, uid, token, body } => frame(Kind::Connect, *id, body, |out| {
+            Self::Connect { id, uid, token, body } => encode_frame(FrameKind::Connect, *id, body, |out| {
                 put_text(out, uid);
                 put_text(out, token);
             }),
-            Self::Connack { id, status, body } => frame(Kind::Connack, *id, body, |out| out.put_u8(status.0)),
-            Self::Request { id, path, body } => frame(Kind::Request, *id, body, |out| put_text(out, path)),
-            Self::Response { id, status, timestamp_ms, body } => frame(Kind::Response, *id, body, |out| {
+            Self::Connack { id, status, body } => encode_frame(FrameKind::Connack, *id, body, |out| out.put_u8(status.0)),
+            Self::Request { id, path, body } => encode_frame(FrameKind::Request, *id, body, |out| put_text(out, path)),
+            Self::Response { id, status, timestamp_ms, body } => encode_frame(FrameKind::Response, *id, body, |out| {
                 out.put_u8(status.0);
                 out.put_i64_le(*timestamp_ms);
             }),
-            Self::Message { id, kind, timestamp_ms, body } => frame(Kind::Message, *id, body, |out| {
+            Self::Message { id, kind, timestamp_ms, body } => encode_frame(FrameKind::Message, *id, body, |out| {
                 out.put_u32_le(*kind);
                 out.put_u64_le(*timestamp_ms);
             }),
@@ -107,24 +111,24 @@ impl Envelope {
     }
 }
 
-/// Encodes a frame. `fields` writes the fields between the id and the body.
-fn frame(kind: Kind, id: u64, body: &Bytes, fields: impl FnOnce(&mut BytesMut)) -> Bytes {
-    let mut out = BytesMut::with_capacity(HEAD_BYTES + 64 + body.len());
+/// Encodes a frame. `write_fields` writes the fields between the id and the body.
+fn encode_frame(frame_kind: FrameKind, id: u64, body: &Bytes, write_fields: impl FnOnce(&mut BytesMut)) -> Bytes {
+    let mut out = BytesMut::with_capacity(HEADER_BYTES + 64 + body.len());
     out.put_slice(&MAGIC);
-    out.put_u8(kind as u8);
+    out.put_u8(frame_kind as u8);
     out.put_u32(0);
     out.put_u64_le(id);
-    fields(&mut out);
-    out.put_u32_le(length(body.len()));
+    write_fields(&mut out);
+    out.put_u32_le(to_u32_len(body.len()));
     out.put_slice(body);
-    let content = length(out.len() - HEAD_BYTES).to_be_bytes();
-    if let Some(len) = out.get_mut(HEARTBEAT.len()..HEAD_BYTES) {
-        len.copy_from_slice(&content);
+    let content_len = to_u32_len(out.len() - HEADER_BYTES).to_be_bytes();
+    if let Some(len) = out.get_mut(HEARTBEAT.len()..HEADER_BYTES) {
+        len.copy_from_slice(&content_len);
     }
     out.freeze()
 }
 
-fn length(len: usize) -> u32 {
+fn to_u32_len(len: usize) -> u32 {
     u32::try_from(len).expect("bodies are bounded far below 4 GiB")
 }
 
@@ -134,18 +138,18 @@ fn put_text(out: &mut BytesMut, text: &str) {
     out.put_slice(text.as_bytes());
 }
 
-fn text(content: &mut Bytes) -> Result<String, Malformed> {
+fn get_text(content: &mut Bytes) -> Result<String, DecodeError> {
     let len = content.try_get_u16_le()?.into();
-    String::from_utf8(bytes(content, len)?.into()).map_err(|_| Malformed::Text)
+    String::from_utf8(get_bytes(content, len)?.into()).map_err(|_| DecodeError::InvalidUtf8)
 }
 
-fn body(content: &mut Bytes) -> Result<Bytes, Malformed> {
+fn get_body(content: &mut Bytes) -> Result<Bytes, DecodeError> {
     let len = usize::try_from(content.try_get_u32_le()?).unwrap_or(usize::MAX);
-    bytes(content, len)
+    get_bytes(content, len)
 }
 
-fn bytes(content: &mut Bytes, len: usize) -> Result<Bytes, Malformed> {
-    if len > content.len() { Err(Malformed::Short) } else { Ok(content.split_to(len)) }
+fn get_bytes(content: &mut Bytes, len: usize) -> Result<Bytes, DecodeError> {
+    if len > content.len() { Err(DecodeError::Truncated) } else { Ok(content.split_to(len)) }
 }
 
 #[cfg(test)]

@@ -7,12 +7,12 @@ pub(crate) const MAGIC: [u8; 6] = *b"WUKONG";
 /// Heartbeat frame, which has no length and no content.
 pub(crate) const HEARTBEAT: [u8; 7] = *b"WUKONG\x05";
 /// Size of magic, type and length. Unit: bytes.
-pub(crate) const HEAD_BYTES: usize = 11;
+pub(crate) const HEADER_BYTES: usize = 11;
 
 /// Type of a frame with content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Kind {
+pub(crate) enum FrameKind {
     Connect = 1,
     Connack = 2,
     Request = 3,
@@ -30,33 +30,33 @@ pub(crate) enum Frame {
 
 /// The peer does not use this protocol, or a frame is too large. The connection cannot be read any further.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Broken {
+pub(crate) enum FrameError {
     #[error("a frame does not start with the magic bytes")]
-    Magic,
+    BadMagic,
     #[error("a frame has {len} bytes, but the limit is {max}")]
     TooLong { len: usize, max: usize },
 }
 
 /// Removes the first frame from `bytes`. `None`: more bytes are needed.
-pub(crate) fn take(bytes: &mut BytesMut, content_max: usize) -> Result<Option<Frame>, Broken> {
+pub(crate) fn decode(bytes: &mut BytesMut, content_bytes_max: usize) -> Result<Option<Frame>, FrameError> {
     let Some((magic, [kind, ..])) = bytes.split_at_checked(MAGIC.len()) else { return Ok(None) };
     if magic != MAGIC {
-        return Err(Broken::Magic);
+        return Err(FrameError::BadMagic);
     }
     let kind = *kind;
     if kind == HEARTBEAT[MAGIC.len()] {
         bytes.advance(HEARTBEAT.len());
         return Ok(Some(Frame::Heartbeat));
     }
-    let Some(mut len) = bytes.get(HEARTBEAT.len()..HEAD_BYTES) else { return Ok(None) };
+    let Some(mut len) = bytes.get(HEARTBEAT.len()..HEADER_BYTES) else { return Ok(None) };
     let len = usize::try_from(len.get_u32()).unwrap_or(usize::MAX);
-    if len > content_max {
-        return Err(Broken::TooLong { len, max: content_max });
+    if len > content_bytes_max {
+        return Err(FrameError::TooLong { len, max: content_bytes_max });
     }
-    if bytes.len() < HEAD_BYTES + len {
-        bytes.reserve(HEAD_BYTES + len - bytes.len());
+    if bytes.len() < HEADER_BYTES + len {
+        bytes.reserve(HEADER_BYTES + len - bytes.len());
         return Ok(None);
     }
-    bytes.advance(HEAD_BYTES);
+    bytes.advance(HEADER_BYTES);
     Ok(Some(Frame::Content(kind, bytes.split_to(len).freeze())))
 }

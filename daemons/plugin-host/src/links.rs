@@ -1,5 +1,5 @@
 //! Links between the plugin host and the workers. Workers ask whether a message may be stored, and pass on messages for users who are bound to
-//! plugins. The host sends the answers, and tells the workers which messages the plugins need.
+//! plugins. The host sends the responses, and tells the workers which messages the plugins need.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,61 +9,61 @@ use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use wk_lifecycle::Context;
-use wk_link::item::{Bound, Encoder, Receivers, SendHook};
+use wk_link::hook_responses::HookResponder;
+use wk_link::item::{Encoder, Receivers, SendHook, UserBindings};
 use wk_link::ring::Window;
 use wk_link::sender::Preamble;
-use wk_link::verdicts::Verdicts;
 use wk_link::{Delivery, Handler, Keep, Kind, LinkHooks, LinkServer, LinkSet, LinkSetConfig, Outgoing, Peer, PeerEvent};
 use wk_rpc::backoff::Backoff;
-use wk_types::{Bucket, Daemon, Place, Pool};
+use wk_types::{Bucket, Daemon, Pool, ProcessAddr};
 
-use crate::ask::Questions;
 use crate::host::Host;
-use crate::limits::BOUND_USERS;
-use crate::receive::Replies;
+use crate::limits::BOUND_USERS_PER_ITEM;
+use crate::receive_hook::ReceiveHookHandler;
 use crate::registry::Method;
+use crate::send_hook::SendHookHandler;
 
 /// Handler of the items from workers.
 #[derive(Debug)]
-struct Incoming {
-    questions: Questions,
-    replies: Replies,
+struct ItemHandler {
+    send_hook: SendHookHandler,
+    receive_hook: ReceiveHookHandler,
 }
 
-impl Handler for Incoming {
+impl Handler for ItemHandler {
     fn deliver(&self, peer: &Peer, items: Vec<Delivery>) {
         for item in items {
-            let taken = match item.kind {
-                // The question is acknowledged (settled) later, when its worker has received the answer.
-                Kind::Ask if self.questions.take(peer, &item) => continue,
-                Kind::Receive => self.replies.take(&item.body),
+            let is_handled = match item.kind {
+                // The request is acknowledged (settled) later, when its worker has received the response.
+                Kind::Ask if self.send_hook.handle_request(peer, &item) => continue,
+                Kind::Receive => self.receive_hook.handle_item(&item.body),
                 _ => false,
             };
-            if !taken {
+            if !is_handled {
                 tracing::error!(sender = peer.name(), kind = ?item.kind, "item is not for a plugin host");
             }
             peer.settle(item.position);
         }
     }
 
-    fn peer(&self, peer: &Peer, event: PeerEvent) {
+    fn on_peer_event(&self, peer: &Peer, event: PeerEvent) {
         tracing::debug!(peer = peer.name(), incarnation = peer.incarnation(), ?event, "worker link");
     }
 }
 
 /// Tells workers whether any plugin wants to see messages before they are stored. It is the first item that a restarted worker gets.
 #[derive(Debug, Default)]
-struct Wanted(AtomicBool);
+struct SendHookFlag(AtomicBool);
 
-impl Wanted {
-    fn item(&self) -> Bytes {
-        Encoder::default().encode(&SendHook { wanted: self.0.load(Ordering::Relaxed) })
+impl SendHookFlag {
+    fn encode_item(&self) -> Bytes {
+        Encoder::default().encode(&SendHook { enabled: self.0.load(Ordering::Relaxed) })
     }
 }
 
-impl Preamble for Wanted {
-    fn items(&self, _to: Place) -> Vec<(Kind, Bucket, Bytes)> {
-        vec![(Kind::SendHook, Bucket::default(), self.item())]
+impl Preamble for SendHookFlag {
+    fn items(&self, _target: ProcessAddr) -> Vec<(Kind, Bucket, Bytes)> {
+        vec![(Kind::SendHook, Bucket::default(), self.encode_item())]
     }
 }
 
@@ -72,78 +72,78 @@ impl Preamble for Wanted {
 struct BoundUsers(Host);
 
 impl BoundUsers {
-    fn items(&self) -> Vec<Bytes> {
-        let bound = self.0.bindings().get();
-        let uids: Vec<&str> = bound.keys().map(String::as_str).collect();
-        let mut parts: Vec<&[&str]> = uids.chunks(BOUND_USERS).collect();
-        if parts.is_empty() {
-            parts.push(&[]);
+    fn encode_items(&self) -> Vec<Bytes> {
+        let bindings = self.0.bindings().get();
+        let uids: Vec<&str> = bindings.keys().map(String::as_str).collect();
+        let mut chunks: Vec<&[&str]> = uids.chunks(BOUND_USERS_PER_ITEM).collect();
+        if chunks.is_empty() {
+            chunks.push(&[]);
         }
-        let item = |(part, uids): (usize, &[&str])| {
+        let item = |(index, uids): (usize, &[&str])| {
             let (count, list) = Receivers::encode_list(uids.iter().copied());
-            Encoder::default().encode(&Bound { anew: part == 0, uids: Receivers::new(count, &list) })
+            Encoder::default().encode(&UserBindings { reset: index == 0, uids: Receivers::new(count, &list) })
         };
-        parts.into_iter().enumerate().map(item).collect()
+        chunks.into_iter().enumerate().map(item).collect()
     }
 }
 
 impl Preamble for BoundUsers {
-    fn items(&self, _to: Place) -> Vec<(Kind, Bucket, Bytes)> {
+    fn items(&self, _target: ProcessAddr) -> Vec<(Kind, Bucket, Bytes)> {
         // Send nothing until the bindings are loaded. Meanwhile a push worker keeps the list from the previous run of the host, or waits for one.
-        if self.0.bindings().follow().borrow().0 == 0 {
+        if self.0.bindings().subscribe().borrow().0 == 0 {
             return Vec::new();
         }
-        self.items().into_iter().map(|body| (Kind::Bound, Bucket::default(), body)).collect()
+        self.encode_items().into_iter().map(|body| (Kind::Bound, Bucket::default(), body)).collect()
     }
 }
 
 /// Links to all workers.
 #[derive(Debug, Clone)]
 pub(crate) struct Links {
-    users: LinkSet,
-    channels: LinkSet,
-    pushes: LinkSet,
-    wanted: Arc<Wanted>,
-    bound: Arc<BoundUsers>,
+    user_links: LinkSet,
+    channel_links: LinkSet,
+    push_links: LinkSet,
+    send_hook_flag: Arc<SendHookFlag>,
+    bound_users: Arc<BoundUsers>,
 }
 
 impl Links {
     /// Starts the links and the link server. They end with `stop`.
     pub(crate) fn start(context: &Context, host: &Host, tasks: &TaskTracker, stop: &CancellationToken) -> (Self, LinkServer) {
-        let (wanted, verdicts) = (Arc::<Wanted>::default(), Verdicts::default());
-        let bound = Arc::new(BoundUsers(host.clone()));
-        let link = |pool, preamble: Arc<dyn Preamble>| {
+        let (send_hook_flag, hook_responder) = (Arc::<SendHookFlag>::default(), HookResponder::default());
+        let bound_users = Arc::new(BoundUsers(host.clone()));
+        let start_links = |pool, preamble: Arc<dyn Preamble>| {
             let mut config = LinkSetConfig::new(Daemon::Worker(pool), context.instance(), context.incarnation());
             config.window = Window::new(context.config().links.batches, context.config().links.batch_items);
-            let (done, poisoned) = (verdicts.clone(), verdicts.clone());
+            let (verdicts_done, verdicts_poisoned) = (hook_responder.clone(), hook_responder.clone());
             let hooks = LinkHooks {
                 preamble: Some(preamble),
-                on_done: Arc::new(move |tokens| done.done(tokens)),
+                on_done: Arc::new(move |tokens| verdicts_done.on_done(tokens)),
                 on_lost: None,
                 quarantine: None,
-                on_poison: Arc::new(move |item| poisoned.done(&[item.token])),
+                on_poison: Arc::new(move |item| verdicts_poisoned.on_done(&[item.token])),
             };
             LinkSet::start(config, context.table(), hooks, tasks, stop.clone())
         };
-        let users = link(Pool::User, Arc::clone(&wanted) as Arc<dyn Preamble>);
-        let channels = link(Pool::Channel, Arc::clone(&wanted) as Arc<dyn Preamble>);
-        let pushes = link(Pool::Push, Arc::clone(&bound) as Arc<dyn Preamble>);
-        let links = Self { users, channels, pushes, wanted, bound };
-        let questions = Questions::new(host.clone(), links.channels.clone(), verdicts.clone());
+        let user_links = start_links(Pool::User, Arc::clone(&send_hook_flag) as Arc<dyn Preamble>);
+        let channel_links = start_links(Pool::Channel, Arc::clone(&send_hook_flag) as Arc<dyn Preamble>);
+        let push_links = start_links(Pool::Push, Arc::clone(&bound_users) as Arc<dyn Preamble>);
+        let links = Self { user_links, channel_links, push_links, send_hook_flag, bound_users };
+        let send_hook = SendHookHandler::new(host.clone(), links.channel_links.clone(), hook_responder.clone());
         let server = LinkServer::new(
             context.instance(),
             context.incarnation(),
-            Arc::new(Incoming { questions, replies: Replies::new(host.clone()) }),
+            Arc::new(ItemHandler { send_hook, receive_hook: ReceiveHookHandler::new(host.clone()) }),
         );
         (links, server)
     }
 
     /// Tells workers whether any plugin wants to see messages. Repeats this after each change.
-    pub(crate) async fn keep_telling(&self, host: &Host) {
-        let mut changes = host.changes();
+    pub(crate) async fn sync_send_hook(&self, host: &Host) {
+        let mut changes = host.watch_changes();
         loop {
-            let sees = host.registry().in_order(Method::Send).iter().any(|plugin| plugin.connected().is_some());
-            self.tell(sees || !host.config().required.is_empty());
+            let has_send_plugin = host.registry().by_priority(Method::Send).iter().any(|plugin| plugin.active_conn().is_some());
+            self.set_send_hook(has_send_plugin || !host.config().required.is_empty());
             if changes.changed().await.is_err() {
                 return;
             }
@@ -151,40 +151,43 @@ impl Links {
     }
 
     /// Tells workers whether they must ask the host about each message.
-    pub(crate) fn tell(&self, wanted: bool) {
-        if self.wanted.0.swap(wanted, Ordering::Relaxed) == wanted {
+    pub(crate) fn set_send_hook(&self, enabled: bool) {
+        if self.send_hook_flag.0.swap(enabled, Ordering::Relaxed) == enabled {
             return;
         }
-        let body = self.wanted.item();
-        for links in [&self.users, &self.channels] {
+        let body = self.send_hook_flag.encode_item();
+        for links in [&self.user_links, &self.channel_links] {
             for slot in links.slots() {
                 let item = Outgoing { bucket: Bucket::default(), kind: Kind::SendHook, body: body.clone(), keep: Keep::UntilReceived };
-                links.push_slot(slot, item, 0);
+                links.push_to_slot(slot, item, 0);
             }
         }
     }
 
     /// Tells push workers which users are bound to plugins. Repeats this after each change.
-    pub(crate) async fn keep_binding(&self, host: &Host) {
-        let mut pause = Backoff::default();
+    pub(crate) async fn sync_bindings(&self, host: &Host) {
+        let mut backoff = Backoff::default();
         while let Err(err) = host.bindings().load(host.cluster()).await {
             tracing::debug!(%err, "users of plugins are not known yet");
-            tokio::time::sleep(pause.pause()).await;
+            tokio::time::sleep(backoff.next_delay()).await;
         }
-        let mut bindings = host.bindings().follow();
+        let mut bindings = host.bindings().subscribe();
         loop {
             let version = bindings.borrow_and_update().0;
-            let mut told = Vec::new();
-            for (slot, body) in
-                self.pushes.slots().into_iter().flat_map(|slot| self.bound.items().into_iter().map(move |body| (slot, body)))
+            let mut sends = Vec::new();
+            for (slot, body) in self
+                .push_links
+                .slots()
+                .into_iter()
+                .flat_map(|slot| self.bound_users.encode_items().into_iter().map(move |body| (slot, body)))
             {
                 let item = Outgoing { bucket: Bucket::default(), kind: Kind::Bound, body, keep: Keep::UntilReceived };
-                told.push(self.pushes.push_wait(Place::here(slot), item));
+                sends.push(self.push_links.push_to_acked(ProcessAddr::local(slot), item));
             }
             // Cancel-safe: the sends are cancelled only when there is a newer version, which is sent next.
             tokio::select! {
-                _ = join_all(told) => {
-                    host.bindings().told(version);
+                _ = join_all(sends) => {
+                    host.bindings().mark_delivered(version);
                     if bindings.changed().await.is_err() {
                         return;
                     }
@@ -196,6 +199,6 @@ impl Links {
 
     /// Number of items that workers have not acknowledged (settled) yet.
     pub(crate) fn unsettled(&self) -> u64 {
-        self.users.unsettled() + self.channels.unsettled() + self.pushes.unsettled()
+        self.user_links.unsettled() + self.channel_links.unsettled() + self.push_links.unsettled()
     }
 }

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Parser;
-use wk_plugin_host::programs::exec::Become;
+use wk_plugin_host::programs::exec::ExecArgs;
 use wk_plugin_host::service;
 
 /// Plugin host of a WuKongIM node.
@@ -13,20 +13,20 @@ struct Cli {
     #[command(flatten)]
     args: wk_lifecycle::Args,
     #[command(subcommand)]
-    other: Option<Other>,
+    other: Option<InternalCommand>,
 }
 
 /// Internal subcommands, with which the host starts its own program.
 #[derive(Debug, clap::Subcommand)]
-enum Other {
+enum InternalCommand {
     /// Prepares this process for a plugin, then executes the plugin.
     #[command(hide = true)]
-    Plugin(Become),
+    Plugin(ExecArgs),
 }
 
 fn main() -> ExitCode {
     wk_lifecycle::with_cli(|cli: Cli| match cli.other {
-        Some(Other::Plugin(plugin)) => plugin.run(),
-        None => wk_lifecycle::run(service::SPEC, &cli.args, service::at_home),
+        Some(InternalCommand::Plugin(plugin)) => plugin.run(),
+        None => wk_lifecycle::run(service::SPEC, &cli.args, service::run_when_serving),
     })
 }

@@ -7,48 +7,48 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::Instant;
 use wk_proto::api::v1 as pb;
-use wk_rpc::http::{ApiHttp, HttpError};
+use wk_rpc::http::{ApiHttpClient, HttpError};
 
-use crate::limits::ANSWER_WITHIN;
-use crate::requests::Refusal;
+use crate::limits::RESPONSE_TIMEOUT;
+use crate::requests::RequestError;
 
 /// Error response of the API.
 #[derive(Deserialize)]
-struct Error {
+struct ErrorBody {
     msg: String,
 }
 
 /// Client of the API. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct NodeApi(pub(crate) ApiHttp);
+pub(crate) struct NodeApi(pub(crate) ApiHttpClient);
 
 impl NodeApi {
     /// Sends a POST request, which must be idempotent. It is retried if the outcome is unknown, for example because the api process has ended.
-    pub(crate) async fn post<T: DeserializeOwned>(&self, path: &str, body: &Value) -> Result<T, Refusal> {
-        self.ask("POST", path, body.to_string()).await
+    pub(crate) async fn post<T: DeserializeOwned>(&self, path: &str, body: &Value) -> Result<T, RequestError> {
+        self.call("POST", path, body.to_string()).await
     }
 
     /// Sends a GET request.
-    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Refusal> {
-        self.ask("GET", path, String::new()).await
+    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, RequestError> {
+        self.call("GET", path, String::new()).await
     }
 
-    async fn ask<T: DeserializeOwned>(&self, method: &str, target: &str, body: String) -> Result<T, Refusal> {
-        let until = Instant::now() + ANSWER_WITHIN;
+    async fn call<T: DeserializeOwned>(&self, method: &str, target: &str, body: String) -> Result<T, RequestError> {
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
         let request = pb::Request { method: method.into(), target: target.into(), headers: Vec::new(), body: body.into() };
         let response = loop {
-            match self.0.call(request.clone(), until.saturating_duration_since(Instant::now())).await {
-                Err(HttpError::UnknownOutcome(why)) if Instant::now() < until => {
-                    tracing::debug!(target, why, "a plugin's request is repeated");
+            match self.0.call(request.clone(), deadline.saturating_duration_since(Instant::now())).await {
+                Err(HttpError::UnknownOutcome(reason)) if Instant::now() < deadline => {
+                    tracing::debug!(target, reason, "a plugin's request is repeated");
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }
-                answered => break answered.map_err(|err| Refusal::error(err.to_string()))?,
+                result => break result.map_err(|err| RequestError::new(err.to_string()))?,
             }
         };
         if response.status != 200 {
-            let text = serde_json::from_slice::<Error>(&response.body).map(|error| error.msg);
-            return Err(Refusal::error(text.unwrap_or_else(|_| format!("the API answers {}", response.status))));
+            let text = serde_json::from_slice::<ErrorBody>(&response.body).map(|error_body| error_body.msg);
+            return Err(RequestError::new(text.unwrap_or_else(|_| format!("the API answers {}", response.status))));
         }
-        serde_json::from_slice(&response.body).map_err(|err| Refusal::error(format!("the API's answer: {err}")))
+        serde_json::from_slice(&response.body).map_err(|err| RequestError::new(format!("the API's answer: {err}")))
     }
 }

@@ -10,14 +10,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use wk_proto::wkplugin as kit;
 
-use crate::limits::NUMBER_BYTES_MAX;
+use crate::limits::PLUGIN_NO_BYTES_MAX;
 
 /// Configuration of a plugin, as a JSON object.
 pub(crate) type Settings = Map<String, Value>;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(crate) struct Record {
+pub(crate) struct PluginRecord {
     /// Id of the plugin (`plugin_no`), which its author has chosen, such as `wk.plugin.search`.
     pub(crate) no: String,
     /// Name of the program file. Empty if the plugin has reported an invalid name.
@@ -28,7 +28,7 @@ pub(crate) struct Record {
     /// Names of the implemented methods.
     pub(crate) methods: Vec<String>,
     pub(crate) reply_sync: bool,
-    pub(crate) template: Vec<Field>,
+    pub(crate) template: Vec<TemplateField>,
     /// `None`: the plugin keeps its own defaults.
     pub(crate) config: Option<Settings>,
     pub(crate) enabled: bool,
@@ -40,7 +40,7 @@ pub(crate) struct Record {
 
 /// One field in the configuration template of a plugin.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Field {
+pub(crate) struct TemplateField {
     /// Key of the value in the configuration.
     pub(crate) name: String,
     /// Type: `string`, `number`, `bool`, `secret`.
@@ -50,7 +50,7 @@ pub(crate) struct Field {
     pub(crate) label: String,
 }
 
-impl Default for Record {
+impl Default for PluginRecord {
     fn default() -> Self {
         Self {
             no: String::new(),
@@ -68,31 +68,32 @@ impl Default for Record {
     }
 }
 
-impl Record {
+impl PluginRecord {
     /// Updates the record from the registration of a plugin. Returns whether it has changed.
-    pub(crate) fn learn(&mut self, info: kit::PluginInfo, now_ms: i64) -> bool {
+    pub(crate) fn update_from(&mut self, info: kit::PluginInfo, now_ms: i64) -> bool {
         let fields = info.config_template.unwrap_or_default().fields;
-        let known = self.clone();
+        let previous = self.clone();
         self.name = if is_file_name(&info.name) { info.name } else { String::new() };
         self.version = info.version;
         self.priority = info.priority;
         self.methods = info.methods;
         self.reply_sync = info.reply_sync;
-        self.template = fields.into_iter().map(|f| Field { name: f.name, kind: f.r#type, label: f.label }).collect();
-        let news = *self != known;
-        if news {
+        self.template =
+            fields.into_iter().map(|field| TemplateField { name: field.name, kind: field.r#type, label: field.label }).collect();
+        let changed = *self != previous;
+        if changed {
             self.updated_at_ms = now_ms;
         }
-        news
+        changed
     }
 }
 
 /// Returns the reason why a text is not a valid `plugin_no`. `None`: it is valid.
-pub(crate) fn refuse_number(no: &str) -> Option<&'static str> {
+pub(crate) fn plugin_no_error(plugin_no: &str) -> Option<&'static str> {
     let forbidden = |c: char| matches!(c, '/' | '\\') || c.is_control();
-    if no.is_empty() {
+    if plugin_no.is_empty() {
         Some("plugin no is empty")
-    } else if no.len() > NUMBER_BYTES_MAX || no.starts_with('.') || no.contains(forbidden) {
+    } else if plugin_no.len() > PLUGIN_NO_BYTES_MAX || plugin_no.starts_with('.') || plugin_no.contains(forbidden) {
         Some("plugin no may have 57 bytes, no slash, no control character and no dot in front")
     } else {
         None
@@ -104,15 +105,15 @@ fn is_file_name(name: &str) -> bool {
 }
 
 /// File extension for the records of removed plugins.
-const LEAVING: &str = ".leaving";
+const REMOVED_SUFFIX: &str = ".leaving";
 
 /// Folder with all records.
 #[derive(Debug)]
-pub(crate) struct Records {
+pub(crate) struct RecordStore {
     folder: PathBuf,
 }
 
-impl Records {
+impl RecordStore {
     /// Opens the folder. Creates it if needed.
     pub(crate) fn open(folder: &Path) -> io::Result<Self> {
         fs::create_dir_all(folder)?;
@@ -120,16 +121,16 @@ impl Records {
     }
 
     /// Reads all records. An invalid record is logged and ignored, but its file stays until the plugin registers again.
-    pub(crate) fn load(&self) -> io::Result<Vec<Record>> {
+    pub(crate) fn load(&self) -> io::Result<Vec<PluginRecord>> {
         let mut records = Vec::new();
         for entry in fs::read_dir(&self.folder)? {
             let path = entry?.path();
-            if path.extension().is_none_or(|ending| ending != "json") {
+            if path.extension().is_none_or(|extension| extension != "json") {
                 continue;
             }
-            let read = fs::read(&path).and_then(|text| serde_json::from_slice::<Record>(&text).map_err(io::Error::from));
-            match read {
-                Ok(record) if refuse_number(&record.no).is_none() => records.push(record),
+            let parsed = fs::read(&path).and_then(|text| serde_json::from_slice::<PluginRecord>(&text).map_err(io::Error::from));
+            match parsed {
+                Ok(record) if plugin_no_error(&record.no).is_none() => records.push(record),
                 Ok(_) => tracing::warn!(file = %path.display(), "record of a plugin has no valid plugin_no"),
                 Err(err) => tracing::warn!(file = %path.display(), %err, "record of a plugin cannot be read"),
             }
@@ -138,52 +139,52 @@ impl Records {
     }
 
     /// Replaces a record atomically, and syncs it to disk.
-    pub(crate) fn save(&self, record: &Record) -> io::Result<()> {
+    pub(crate) fn save(&self, record: &PluginRecord) -> io::Result<()> {
         // The temporary name begins with a dot, so it cannot collide with a `plugin_no`.
-        let (path, draft) = (self.path(&record.no), self.folder.join(format!(".{}.tmp", record.no)));
+        let (path, temp_path) = (self.path(&record.no), self.folder.join(format!(".{}.tmp", record.no)));
         // Only this user may read the file, because it may contain passwords.
-        let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&draft)?;
+        let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;
         file.write_all(&serde_json::to_vec_pretty(record)?)?;
         file.sync_all()?;
-        fs::rename(&draft, &path)?;
+        fs::rename(&temp_path, &path)?;
         File::open(&self.folder)?.sync_all()
     }
 
-    /// Removes a plugin's record, but leaves a marker file until [`Self::left`] is called. So the plugin's data in the cluster is removed even if the
+    /// Removes a plugin's record, but leaves a marker file until [`Self::finish_removal`] is called. So the plugin's data in the cluster is removed even if the
     /// host crashes first.
-    pub(crate) fn remove(&self, no: &str) -> io::Result<()> {
-        self.change(fs::rename(self.path(no), self.path_of_leaving(no)))
+    pub(crate) fn remove(&self, plugin_no: &str) -> io::Result<()> {
+        self.sync_folder(fs::rename(self.path(plugin_no), self.removed_marker_path(plugin_no)))
     }
 
     /// Returns the removed plugins (`plugin_no`) that may still have data in the cluster.
-    pub(crate) fn leaving(&self) -> io::Result<Vec<String>> {
-        let mut numbers = Vec::new();
+    pub(crate) fn pending_removals(&self) -> io::Result<Vec<String>> {
+        let mut plugin_nos = Vec::new();
         for entry in fs::read_dir(&self.folder)? {
             let name = entry?.file_name();
-            numbers.extend(name.to_str().and_then(|name| name.strip_suffix(LEAVING)).map(str::to_owned));
+            plugin_nos.extend(name.to_str().and_then(|name| name.strip_suffix(REMOVED_SUFFIX)).map(str::to_owned));
         }
-        Ok(numbers)
+        Ok(plugin_nos)
     }
 
     /// Records that the cluster no longer has data of a removed plugin.
-    pub(crate) fn left(&self, no: &str) -> io::Result<()> {
-        self.change(fs::remove_file(self.path_of_leaving(no)))
+    pub(crate) fn finish_removal(&self, plugin_no: &str) -> io::Result<()> {
+        self.sync_folder(fs::remove_file(self.removed_marker_path(plugin_no)))
     }
 
     /// Syncs the folder after a file operation. "Not found" counts as success, because the operation may have been done before a crash.
-    fn change(&self, done: io::Result<()>) -> io::Result<()> {
-        match done {
+    fn sync_folder(&self, result: io::Result<()>) -> io::Result<()> {
+        match result {
             Err(err) if err.kind() != io::ErrorKind::NotFound => Err(err),
             _ => File::open(&self.folder)?.sync_all(),
         }
     }
 
-    fn path_of_leaving(&self, no: &str) -> PathBuf {
-        self.folder.join(format!("{no}{LEAVING}"))
+    fn removed_marker_path(&self, plugin_no: &str) -> PathBuf {
+        self.folder.join(format!("{plugin_no}{REMOVED_SUFFIX}"))
     }
 
-    fn path(&self, no: &str) -> PathBuf {
-        self.folder.join(format!("{no}.json"))
+    fn path(&self, plugin_no: &str) -> PathBuf {
+        self.folder.join(format!("{plugin_no}.json"))
     }
 }
 
@@ -192,35 +193,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_outlive_the_host_and_a_damaged_one_harms_no_other() {
+    fn records_round_trip_and_damaged_file_is_skipped() {
         let dir = tempfile::tempdir().unwrap();
-        let records = Records::open(&dir.path().join("plugins")).unwrap();
-        let mut record = Record { no: "wk.plugin.a".into(), priority: -3, ..Record::default() };
+        let record_store = RecordStore::open(&dir.path().join("plugins")).unwrap();
+        let mut record = PluginRecord { no: "wk.plugin.a".into(), priority: -3, ..PluginRecord::default() };
         let config = serde_json::json!({"key": "über", "n": 1.5});
         record.config = config.as_object().cloned();
-        records.save(&record).unwrap();
+        record_store.save(&record).unwrap();
         fs::write(dir.path().join("plugins/b.json"), "{").unwrap();
-        assert_eq!(records.load().unwrap(), [record]);
-        records.remove("wk.plugin.a").unwrap();
-        records.remove("wk.plugin.a").unwrap();
-        assert!(records.load().unwrap().is_empty());
-        assert_eq!(records.leaving().unwrap(), ["wk.plugin.a"]);
-        records.left("wk.plugin.a").unwrap();
-        records.left("wk.plugin.a").unwrap();
-        assert!(records.leaving().unwrap().is_empty());
+        assert_eq!(record_store.load().unwrap(), [record]);
+        record_store.remove("wk.plugin.a").unwrap();
+        record_store.remove("wk.plugin.a").unwrap();
+        assert!(record_store.load().unwrap().is_empty());
+        assert_eq!(record_store.pending_removals().unwrap(), ["wk.plugin.a"]);
+        record_store.finish_removal("wk.plugin.a").unwrap();
+        record_store.finish_removal("wk.plugin.a").unwrap();
+        assert!(record_store.pending_removals().unwrap().is_empty());
     }
 
     /// Records of an earlier release lack some fields, and those of a later release have more.
     #[test]
-    fn missing_and_unknown_fields_are_no_trouble() {
-        let record: Record = serde_json::from_str(r#"{"no": "a", "colour": "red"}"#).unwrap();
+    fn tolerates_missing_and_unknown_fields() {
+        let record: PluginRecord = serde_json::from_str(r#"{"no": "a", "colour": "red"}"#).unwrap();
         assert!(record.enabled && record.no == "a");
     }
 
     #[test]
-    fn numbers_are_names_of_folders() {
-        assert!(["wk.plugin.search", "机器人", "a b"].iter().all(|no| refuse_number(no).is_none()));
+    fn plugin_no_must_be_a_valid_folder_name() {
+        assert!(["wk.plugin.search", "机器人", "a b"].iter().all(|plugin_no| plugin_no_error(plugin_no).is_none()));
         let long = "x".repeat(58);
-        assert!(["", "..", ".a", "a/b", "a\\b", "a\0", long.as_str()].iter().all(|no| refuse_number(no).is_some()));
+        assert!(["", "..", ".a", "a/b", "a\\b", "a\0", long.as_str()].iter().all(|plugin_no| plugin_no_error(plugin_no).is_some()));
     }
 }

@@ -1,7 +1,7 @@
 //! Plugins and their connections. Decides which connection gets calls. No I/O.
 //!
 //! A plugin may have several connections: it may reconnect before the end of the old connection is noticed, an old process may still be running, or a
-//! developer may start a second copy. The newest connection is *active*. The others are *parked*: the host answers their heartbeats and requests, but
+//! developer may start a second process. The newest connection is *active*. The others are *parked*: the host answers their heartbeats and requests, but
 //! does not call them. When the active connection ends, the newest parked one becomes active.
 //!
 //! Parked connections must not be closed. Their process would reconnect at once and become the active one. Then two processes would replace each
@@ -15,11 +15,11 @@ use wk_config::PluginOrder;
 use wk_proto::plugin::v1 as pb;
 use wk_proto::wkplugin as kit;
 
-use crate::breaker::Breaker;
-use crate::calls::{Callee, Tally};
+use crate::calls::{CallStats, ReadyPlugin};
+use crate::circuit_breaker::CircuitBreaker;
 use crate::conn::Conn;
-use crate::pace::Pace;
-use crate::record::Record;
+use crate::receive_limiter::ReceiveLimiter;
+use crate::record::PluginRecord;
 
 /// Methods that a plugin can implement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,25 +60,25 @@ impl Method {
 
 /// Reason why a plugin cannot be called.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Absent {
+pub(crate) enum Unavailable {
     /// There is no such plugin.
     Unknown,
     Disabled,
     Offline,
     /// The plugin's process has just started and is still initializing (warming up). It can be called at this time at the latest.
-    Warming(Instant),
+    WarmingUp(Instant),
 }
 
 /// All plugins of a node. `C` is the type of a connection.
 #[derive(Debug)]
 pub(crate) struct Registry<C> {
     plugins: BTreeMap<String, Plugin<C>>,
-    rules: Rules,
+    config: RegistryConfig,
 }
 
 /// Operator's settings for all plugins.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Rules {
+pub(crate) struct RegistryConfig {
     /// Maximum time that a new process may need to warm up.
     pub(crate) warmup: Duration,
     /// Order in which plugins are asked.
@@ -87,47 +87,57 @@ pub(crate) struct Rules {
 
 #[derive(Debug)]
 pub(crate) struct Plugin<C> {
-    pub(crate) record: Record,
+    pub(crate) record: PluginRecord,
     /// Registered connections, oldest first.
-    links: Vec<Link<C>>,
+    registrations: Vec<Registration<C>>,
     /// Process id of the last connection that has ended, and the end of its warm-up time. If this process reconnects, it does not warm up again.
-    gone: Option<(Option<u32>, Instant)>,
+    last_process: Option<(Option<u32>, Instant)>,
     /// When the plugin was last connected. Unit: ms since 1970. 0: not since the start of the host.
-    pub(crate) seen_ms: i64,
+    pub(crate) last_seen_ms: i64,
     /// Times at which connections were closed because they did not register.
-    closes: Vec<Instant>,
+    forced_closes: Vec<Instant>,
     /// Statistics of the calls, for each [`Method`].
-    tallies: [Tally; Method::ALL.len()],
+    stats: [CallStats; Method::ALL.len()],
     /// Circuit breaker. It is used only for [`Method::Send`], because a client waits for these calls.
-    pub(crate) breaker: Breaker,
+    pub(crate) breaker: CircuitBreaker,
     /// True once the plugin has a cursor in the journal of stored messages.
-    pub(crate) follows: bool,
-    /// Rate limit for messages to users, see [`Pace`].
-    pub(crate) pace: Pace,
+    pub(crate) is_subscribed: bool,
+    /// Rate limit for messages to users, see [`ReceiveLimiter`].
+    pub(crate) receive_limiter: ReceiveLimiter,
 }
 
 #[derive(Debug)]
-struct Link<C> {
+struct Registration<C> {
     conn: C,
     pid: Option<u32>,
     warm_at: Instant,
-    since_ms: i64,
+    connected_at_ms: i64,
 }
 
 impl<C> Plugin<C> {
-    fn new(record: Record) -> Self {
-        let (tallies, breaker, pace) = Default::default();
-        Self { record, links: Vec::new(), gone: None, seen_ms: 0, closes: Vec::new(), tallies, breaker, follows: false, pace }
+    fn new(record: PluginRecord) -> Self {
+        let (stats, breaker, limiter) = Default::default();
+        Self {
+            record,
+            registrations: Vec::new(),
+            last_process: None,
+            last_seen_ms: 0,
+            forced_closes: Vec::new(),
+            stats,
+            breaker,
+            is_subscribed: false,
+            receive_limiter: limiter,
+        }
     }
 
     /// Whether the plugin implements the method.
-    pub(crate) fn has(&self, method: Method) -> bool {
+    pub(crate) fn implements(&self, method: Method) -> bool {
         self.record.methods.iter().any(|name| name == method.name())
     }
 
     /// Statistics of the calls to a method.
-    pub(crate) fn tally(&mut self, method: Method) -> &mut Tally {
-        let [send, persist_after, receive, route] = &mut self.tallies;
+    pub(crate) fn stats_mut(&mut self, method: Method) -> &mut CallStats {
+        let [send, persist_after, receive, route] = &mut self.stats;
         match method {
             Method::Send => send,
             Method::PersistAfter => persist_after,
@@ -137,144 +147,154 @@ impl<C> Plugin<C> {
     }
 
     /// Statistics of all methods, for operators.
-    pub(crate) fn tallies(&self) -> impl Iterator<Item = pb::Calls> {
-        let paused = |method| method == Method::Send && self.breaker.pauses();
-        Method::ALL.into_iter().zip(&self.tallies).filter_map(move |(method, tally)| tally.shown(method, paused(method)))
+    pub(crate) fn stats_to_proto(&self) -> impl Iterator<Item = pb::Calls> {
+        let paused = |method| method == Method::Send && self.breaker.is_open();
+        Method::ALL.into_iter().zip(&self.stats).filter_map(move |(method, stats)| stats.to_proto(method, paused(method)))
     }
 
     /// Returns a recent call error, for operators. Empty if there is none.
-    pub(crate) fn trouble(&self, now: Instant) -> String {
-        let mut all = Method::ALL.into_iter().zip(&self.tallies);
-        all.find_map(|(method, tally)| Some(format!("{}: {}", method.name(), tally.trouble(now)?))).unwrap_or_default()
+    pub(crate) fn recent_error(&self, now: Instant) -> String {
+        let mut methods = Method::ALL.into_iter().zip(&self.stats);
+        methods.find_map(|(method, stats)| Some(format!("{}: {}", method.name(), stats.recent_error(now)?))).unwrap_or_default()
     }
 
     /// False while a plugin with `PersistAfter` has no cursor in the journal yet, and so could miss stored messages.
     pub(crate) fn is_set_up(&self) -> bool {
-        self.follows || !self.has(Method::PersistAfter)
+        self.is_subscribed || !self.implements(Method::PersistAfter)
     }
 
     /// Returns the time since the plugin was last connected. `None`: it is connected.
-    pub(crate) fn away(&self, now_ms: i64) -> Option<Duration> {
-        self.links.is_empty().then(|| Duration::from_millis(u64::try_from(now_ms - self.seen_ms).unwrap_or(0)))
+    pub(crate) fn offline_for(&self, now_ms: i64) -> Option<Duration> {
+        self.registrations.is_empty().then(|| Duration::from_millis(u64::try_from(now_ms - self.last_seen_ms).unwrap_or(0)))
     }
 
     /// Process id and start time of the active connection.
-    pub(crate) fn active(&self) -> Option<(Option<u32>, i64)> {
-        self.links.last().map(|link| (link.pid, link.since_ms))
+    pub(crate) fn active_process(&self) -> Option<(Option<u32>, i64)> {
+        self.registrations.last().map(|entry| (entry.pid, entry.connected_at_ms))
     }
 
     /// Returns the connection for calls, if the plugin is ready.
-    pub(crate) fn callable(&self, now: Instant) -> Result<&C, Absent> {
-        match self.links.last() {
-            _ if !self.record.enabled => Err(Absent::Disabled),
-            None => Err(Absent::Offline),
-            Some(link) if link.warm_at > now => Err(Absent::Warming(link.warm_at)),
-            Some(link) => Ok(&link.conn),
+    pub(crate) fn ready_conn(&self, now: Instant) -> Result<&C, Unavailable> {
+        match self.registrations.last() {
+            _ if !self.record.enabled => Err(Unavailable::Disabled),
+            None => Err(Unavailable::Offline),
+            Some(entry) if entry.warm_at > now => Err(Unavailable::WarmingUp(entry.warm_at)),
+            Some(entry) => Ok(&entry.conn),
         }
     }
 
     /// Returns the active connection, even if the plugin is warming up or disabled. Used to configure or stop the plugin.
-    pub(crate) fn connected(&self) -> Option<&C> {
-        self.links.last().map(|link| &link.conn)
+    pub(crate) fn active_conn(&self) -> Option<&C> {
+        self.registrations.last().map(|entry| &entry.conn)
     }
 }
 
 impl<C: Clone + PartialEq> Registry<C> {
     /// Creates the registry from the records.
-    pub(crate) fn new(records: Vec<Record>, rules: Rules) -> Self {
+    pub(crate) fn new(records: Vec<PluginRecord>, config: RegistryConfig) -> Self {
         let plugins = records.into_iter().map(|record| (record.no.clone(), Plugin::new(record))).collect();
-        Self { plugins, rules }
+        Self { plugins, config }
     }
 
-    pub(crate) fn get(&self, no: &str) -> Option<&Plugin<C>> {
-        self.plugins.get(no)
+    pub(crate) fn get(&self, plugin_no: &str) -> Option<&Plugin<C>> {
+        self.plugins.get(plugin_no)
     }
 
     /// Returns a plugin, to change its data.
-    pub(crate) fn get_mut(&mut self, no: &str) -> Option<&mut Plugin<C>> {
-        self.plugins.get_mut(no)
+    pub(crate) fn get_mut(&mut self, plugin_no: &str) -> Option<&mut Plugin<C>> {
+        self.plugins.get_mut(plugin_no)
     }
 
     /// Returns all plugins, ordered by `plugin_no`.
-    pub(crate) fn all(&self) -> impl Iterator<Item = &Plugin<C>> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Plugin<C>> {
         self.plugins.values()
     }
 
     /// Registers a connection for the plugin `info.no`, which must be valid. A connection may register more than once. Returns true if the record has
     /// changed.
     pub(crate) fn register(&mut self, conn: &C, pid: Option<u32>, info: kit::PluginInfo, now: Instant, now_ms: i64) -> bool {
-        let no = info.no.clone();
-        let known = self.plugins.contains_key(&no);
-        let plugin =
-            self.plugins.entry(no.clone()).or_insert_with(|| Plugin::new(Record { no, created_at_ms: now_ms, ..Record::default() }));
-        let same_process = |of: Option<u32>| pid.is_some() && of == pid;
-        let earlier = plugin.links.iter().find(|link| same_process(link.pid)).map(|link| link.warm_at);
-        let warm_at = earlier.or_else(|| plugin.gone.filter(|(of, _)| same_process(*of)).map(|(_, warm_at)| warm_at));
+        let plugin_no = info.no.clone();
+        let is_known = self.plugins.contains_key(&plugin_no);
+        let plugin = self
+            .plugins
+            .entry(plugin_no.clone())
+            .or_insert_with(|| Plugin::new(PluginRecord { no: plugin_no, created_at_ms: now_ms, ..PluginRecord::default() }));
+        let same_process = |other_pid: Option<u32>| pid.is_some() && other_pid == pid;
+        let same_process_warm_at = plugin.registrations.iter().find(|entry| same_process(entry.pid)).map(|entry| entry.warm_at);
+        let warm_at = same_process_warm_at
+            .or_else(|| plugin.last_process.filter(|(other_pid, _)| same_process(*other_pid)).map(|(_, warm_at)| warm_at));
         if warm_at.is_none() {
             // This is a new process, so clear the call errors of the previous one.
-            plugin.tallies.iter_mut().for_each(|tally| tally.keep(None));
+            plugin.stats.iter_mut().for_each(|stats| stats.set_last_error(None));
         }
-        let since_ms = plugin.links.iter().find(|link| link.conn == *conn).map_or(now_ms, |link| link.since_ms);
-        plugin.links.retain(|link| link.conn != *conn);
-        plugin.links.push(Link { conn: conn.clone(), pid, warm_at: warm_at.unwrap_or(now + self.rules.warmup), since_ms });
-        plugin.seen_ms = now_ms;
-        plugin.record.learn(info, now_ms) || !known
+        let connected_at_ms = plugin.registrations.iter().find(|entry| entry.conn == *conn).map_or(now_ms, |entry| entry.connected_at_ms);
+        plugin.registrations.retain(|entry| entry.conn != *conn);
+        plugin.registrations.push(Registration {
+            conn: conn.clone(),
+            pid,
+            warm_at: warm_at.unwrap_or(now + self.config.warmup),
+            connected_at_ms,
+        });
+        plugin.last_seen_ms = now_ms;
+        plugin.record.update_from(info, now_ms) || !is_known
     }
 
     /// Removes a connection that has ended or wants no more calls.
-    pub(crate) fn leave(&mut self, no: &str, conn: &C, now_ms: i64) {
-        if let Some(plugin) = self.plugins.get_mut(no)
-            && let Some(index) = plugin.links.iter().position(|link| link.conn == *conn)
+    pub(crate) fn unregister(&mut self, plugin_no: &str, conn: &C, now_ms: i64) {
+        if let Some(plugin) = self.plugins.get_mut(plugin_no)
+            && let Some(index) = plugin.registrations.iter().position(|entry| entry.conn == *conn)
         {
-            let link = plugin.links.remove(index);
-            plugin.gone = Some((link.pid, link.warm_at));
-            plugin.seen_ms = now_ms;
+            let entry = plugin.registrations.remove(index);
+            plugin.last_process = Some((entry.pid, entry.warm_at));
+            plugin.last_seen_ms = now_ms;
         }
     }
 
-    /// Removes and returns the connections of the processes whose id matches `is_it`, so that they get no more calls.
-    pub(crate) fn retire(&mut self, is_it: impl Fn(u32) -> bool) -> Vec<C> {
-        let links = self.plugins.values_mut().map(|plugin| &mut plugin.links);
-        links
-            .flat_map(|links| links.extract_if(.., |link| link.pid.is_some_and(&is_it)).map(|link| link.conn).collect::<Vec<_>>())
+    /// Removes and returns the connections of the processes whose id matches `is_match`, so that they get no more calls.
+    pub(crate) fn unregister_processes(&mut self, is_match: impl Fn(u32) -> bool) -> Vec<C> {
+        let registrations = self.plugins.values_mut().map(|plugin| &mut plugin.registrations);
+        registrations
+            .flat_map(|registrations| {
+                registrations.extract_if(.., |entry| entry.pid.is_some_and(&is_match)).map(|entry| entry.conn).collect::<Vec<_>>()
+            })
             .collect()
     }
 
     /// Marks a process as ready for calls.
-    pub(crate) fn warmed(&mut self, pid: u32, now: Instant) {
-        let links = self.plugins.values_mut().flat_map(|plugin| &mut plugin.links);
-        for link in links.filter(|link| link.pid == Some(pid)) {
-            link.warm_at = link.warm_at.min(now);
+    pub(crate) fn mark_warm(&mut self, pid: u32, now: Instant) {
+        let registrations = self.plugins.values_mut().flat_map(|plugin| &mut plugin.registrations);
+        for entry in registrations.filter(|entry| entry.pid == Some(pid)) {
+            entry.warm_at = entry.warm_at.min(now);
         }
     }
 
     /// Returns the plugin that has a connection from this process.
-    pub(crate) fn at_pid(&mut self, pid: u32) -> Option<&mut Plugin<C>> {
-        self.plugins.values_mut().find(|plugin| plugin.links.iter().any(|link| link.pid == Some(pid)))
+    pub(crate) fn find_by_pid(&mut self, pid: u32) -> Option<&mut Plugin<C>> {
+        self.plugins.values_mut().find(|plugin| plugin.registrations.iter().any(|entry| entry.pid == Some(pid)))
     }
 
     /// Removes a plugin. Its connections stay open, but get no calls.
-    pub(crate) fn forget(&mut self, no: &str) {
-        self.plugins.remove(no);
+    pub(crate) fn remove(&mut self, plugin_no: &str) {
+        self.plugins.remove(plugin_no);
     }
 
     /// True if a connection that has not registered may be closed, which makes the plugin reconnect. At most `max` connections of a plugin are closed
     /// within `window`.
-    pub(crate) fn may_close(&mut self, no: &str, now: Instant, max: usize, window: Duration) -> bool {
-        let Some(plugin) = self.plugins.get_mut(no) else { return true };
-        plugin.closes.retain(|closed| now < *closed + window);
-        let may = plugin.closes.len() < max;
-        if may {
-            plugin.closes.push(now);
+    pub(crate) fn try_count_close(&mut self, plugin_no: &str, now: Instant, max: usize, window: Duration) -> bool {
+        let Some(plugin) = self.plugins.get_mut(plugin_no) else { return true };
+        plugin.forced_closes.retain(|closed_at| now < *closed_at + window);
+        let is_allowed = plugin.forced_closes.len() < max;
+        if is_allowed {
+            plugin.forced_closes.push(now);
         }
-        may
+        is_allowed
     }
 
     /// Returns the enabled plugins that implement `method`, in the order in which they are asked. Plugins with equal priority are ordered by
     /// `plugin_no`.
-    pub(crate) fn in_order(&self, method: Method) -> Vec<&Plugin<C>> {
-        let mut plugins: Vec<_> = self.all().filter(|plugin| plugin.record.enabled && plugin.has(method)).collect();
-        plugins.sort_by_key(|plugin| match self.rules.order {
+    pub(crate) fn by_priority(&self, method: Method) -> Vec<&Plugin<C>> {
+        let mut plugins: Vec<_> = self.iter().filter(|plugin| plugin.record.enabled && plugin.implements(method)).collect();
+        plugins.sort_by_key(|plugin| match self.config.order {
             PluginOrder::Desc => -i64::from(plugin.record.priority),
             PluginOrder::Legacy => plugin.record.priority.into(),
         });
@@ -287,13 +307,14 @@ impl Registry<Conn> {
     ///
     /// # Errors
     /// `plugin_no` of the first plugin in `required` that cannot be called.
-    pub(crate) fn seers<'a>(&self, required: &'a [String], now: Instant) -> Result<Vec<Callee>, &'a str> {
-        let away = |no: &&String| self.get(no).is_none_or(|plugin| plugin.callable(now).is_err());
-        if let Some(missing) = required.iter().find(away) {
+    pub(crate) fn send_hook_plugins<'a>(&self, required: &'a [String], now: Instant) -> Result<Vec<ReadyPlugin>, &'a str> {
+        let is_unavailable = |plugin_no: &&String| self.get(plugin_no).is_none_or(|plugin| plugin.ready_conn(now).is_err());
+        if let Some(missing) = required.iter().find(is_unavailable) {
             return Err(missing);
         }
-        let callee = |plugin: &Plugin<Conn>| Some(Callee { no: plugin.record.no.clone(), conn: plugin.callable(now).ok()?.clone() });
-        Ok(self.in_order(Method::Send).into_iter().filter_map(callee).collect())
+        let to_ready =
+            |plugin: &Plugin<Conn>| Some(ReadyPlugin { plugin_no: plugin.record.no.clone(), conn: plugin.ready_conn(now).ok()?.clone() });
+        Ok(self.by_priority(Method::Send).into_iter().filter_map(to_ready).collect())
     }
 }
 
@@ -303,57 +324,57 @@ mod tests {
 
     const WARMUP: Duration = Duration::from_secs(3);
 
-    fn info(no: &str, priority: i32) -> kit::PluginInfo {
-        kit::PluginInfo { no: no.into(), priority, methods: vec!["Send".into()], ..kit::PluginInfo::default() }
+    fn info(plugin_no: &str, priority: i32) -> kit::PluginInfo {
+        kit::PluginInfo { no: plugin_no.into(), priority, methods: vec!["Send".into()], ..kit::PluginInfo::default() }
     }
 
     fn registry() -> (Registry<u32>, Instant) {
-        (Registry::new(Vec::new(), Rules { warmup: WARMUP, order: PluginOrder::Desc }), Instant::now())
+        (Registry::new(Vec::new(), RegistryConfig { warmup: WARMUP, order: PluginOrder::Desc }), Instant::now())
     }
 
     #[test]
-    fn the_newest_connection_is_called_and_the_one_before_takes_over() {
+    fn newest_connection_is_active_and_previous_is_fallback() {
         let (mut registry, now) = registry();
         let later = now + WARMUP;
         assert!(registry.register(&1, Some(10), info("a", 0), now, 5));
         assert!(!registry.register(&2, Some(11), info("a", 0), now, 6), "nothing new");
-        assert_eq!(registry.get("a").unwrap().callable(later), Ok(&2));
-        registry.leave("a", &2, 7);
-        assert_eq!(registry.get("a").unwrap().callable(later), Ok(&1));
-        registry.leave("a", &2, 7);
-        registry.leave("a", &1, 8);
-        assert_eq!(registry.get("a").unwrap().callable(later), Err(Absent::Offline));
+        assert_eq!(registry.get("a").unwrap().ready_conn(later), Ok(&2));
+        registry.unregister("a", &2, 7);
+        assert_eq!(registry.get("a").unwrap().ready_conn(later), Ok(&1));
+        registry.unregister("a", &2, 7);
+        registry.unregister("a", &1, 8);
+        assert_eq!(registry.get("a").unwrap().ready_conn(later), Err(Unavailable::Offline));
         assert_eq!(registry.get("a").unwrap().record.created_at_ms, 5);
     }
 
     /// The end of an old connection may be noticed only after the next one has registered.
     #[test]
-    fn the_late_end_of_an_old_connection_changes_nothing() {
+    fn late_close_of_old_connection_is_ignored() {
         let (mut registry, now) = registry();
         registry.register(&1, Some(10), info("a", 0), now, 5);
         registry.register(&2, Some(10), info("a", 0), now, 6);
-        registry.leave("a", &1, 7);
-        assert_eq!(registry.get("a").unwrap().callable(now + WARMUP), Ok(&2));
+        registry.unregister("a", &1, 7);
+        assert_eq!(registry.get("a").unwrap().ready_conn(now + WARMUP), Ok(&2));
     }
 
     #[test]
-    fn a_process_warms_up_once() {
+    fn process_warms_up_only_once() {
         let (mut registry, now) = registry();
         registry.register(&1, Some(10), info("a", 0), now, 5);
-        let callable = |registry: &Registry<u32>, at| registry.get("a").unwrap().callable(at).copied();
-        assert_eq!(callable(&registry, now), Err(Absent::Warming(now + WARMUP)));
-        registry.warmed(10, now + Duration::from_secs(1));
-        assert_eq!(callable(&registry, now + Duration::from_secs(1)), Ok(1));
-        registry.leave("a", &1, 6);
+        let ready_conn = |registry: &Registry<u32>, at| registry.get("a").unwrap().ready_conn(at).copied();
+        assert_eq!(ready_conn(&registry, now), Err(Unavailable::WarmingUp(now + WARMUP)));
+        registry.mark_warm(10, now + Duration::from_secs(1));
+        assert_eq!(ready_conn(&registry, now + Duration::from_secs(1)), Ok(1));
+        registry.unregister("a", &1, 6);
         registry.register(&2, Some(10), info("a", 0), now + WARMUP, 7);
-        assert_eq!(callable(&registry, now + WARMUP), Ok(2), "the same process is back");
-        registry.leave("a", &2, 6);
+        assert_eq!(ready_conn(&registry, now + WARMUP), Ok(2), "the same process is back");
+        registry.unregister("a", &2, 6);
         registry.register(&3, Some(12), info("a", 0), now + WARMUP, 8);
-        assert_eq!(callable(&registry, now + WARMUP), Err(Absent::Warming(now + 2 * WARMUP)));
+        assert_eq!(ready_conn(&registry, now + WARMUP), Err(Unavailable::WarmingUp(now + 2 * WARMUP)));
     }
 
     #[test]
-    fn plugins_are_asked_by_priority_and_number() {
+    fn plugins_are_ordered_by_priority_then_plugin_no() {
         let vectors: serde_json::Value = serde_json::from_str(include_str!("../testdata/protocol/vectors.json")).unwrap();
         let order = &vectors["hook_order"];
         let (mut registry, now) = registry();
@@ -361,24 +382,24 @@ mod tests {
             let priority = i32::try_from(plugin["priority"].as_i64().unwrap()).unwrap();
             registry.register(&conn, None, info(plugin["no"].as_str().unwrap(), priority), now, 1);
         }
-        let asked = |registry: &Registry<u32>| -> Vec<_> {
-            registry.in_order(Method::Send).iter().map(|plugin| plugin.record.no.clone()).collect()
+        let call_order = |registry: &Registry<u32>| -> Vec<_> {
+            registry.by_priority(Method::Send).iter().map(|plugin| plugin.record.no.clone()).collect()
         };
-        assert_eq!(serde_json::json!(asked(&registry)), order["order_descending"]);
-        registry.rules.order = PluginOrder::Legacy;
-        assert_eq!(serde_json::json!(asked(&registry)), order["order_legacy_ascending"]);
-        assert!(registry.in_order(Method::Route).is_empty());
+        assert_eq!(serde_json::json!(call_order(&registry)), order["order_descending"]);
+        registry.config.order = PluginOrder::Legacy;
+        assert_eq!(serde_json::json!(call_order(&registry)), order["order_legacy_ascending"]);
+        assert!(registry.by_priority(Method::Route).is_empty());
         registry.get_mut("p.a").unwrap().record.enabled = false;
-        assert_eq!(registry.in_order(Method::Send).len(), 3);
+        assert_eq!(registry.by_priority(Method::Send).len(), 3);
     }
 
     #[test]
-    fn a_connection_that_never_registers_is_left_alone_after_a_few_tries() {
+    fn forced_closes_are_limited_per_window() {
         let (mut registry, now) = registry();
         registry.register(&1, None, info("a", 0), now, 5);
         let window = Duration::from_secs(60);
-        let mut may_close = |now| registry.may_close("a", now, 2, window);
-        assert!(may_close(now) && may_close(now) && !may_close(now));
-        assert!(may_close(now + window));
+        let mut try_close = |now| registry.try_count_close("a", now, 2, window);
+        assert!(try_close(now) && try_close(now) && !try_close(now));
+        assert!(try_close(now + window));
     }
 }

@@ -12,46 +12,46 @@ use crate::conn::Conn;
 use crate::envelope::Status;
 use crate::host::Host;
 
-pub(crate) use streams::{Streams, keep_ending};
+pub(crate) use streams::{Streams, close_abandoned_streams};
 
 /// Error of a request. The author of the plugin reads the text.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Refusal {
+pub(crate) struct RequestError {
     pub(crate) status: Status,
-    pub(crate) text: String,
+    pub(crate) message: String,
 }
 
-impl Refusal {
-    pub(crate) fn error(text: impl Into<String>) -> Self {
-        Self { status: Status::ERROR, text: text.into() }
+impl RequestError {
+    pub(crate) fn new(message: impl Into<String>) -> Self {
+        Self { status: Status::ERROR, message: message.into() }
     }
 }
 
-/// Answers a request from the plugin `caller`. The plugin waits at most five seconds for the answer.
-pub(crate) async fn answer(host: &Host, conn: &Conn, caller: &str, path: &str, body: Bytes) -> Result<Bytes, Refusal> {
+/// Answers a request from the plugin `caller`. The plugin waits at most five seconds for the response.
+pub(crate) async fn dispatch(host: &Host, conn: &Conn, caller: &str, path: &str, body: Bytes) -> Result<Bytes, RequestError> {
     match path {
-        "/message/send" => encoded(messages::send(host, read(body)?).await?),
-        "/channel/messages" => encoded(messages::stored(host, read(body)?).await?),
-        "/conversation/channels" => encoded(messages::conversations(host, read(body)?).await?),
-        "/cluster/config" => encoded(cluster::config(host).await?),
-        "/cluster/channels/belongNode" => encoded(cluster::belongs(host, read(body)?)?),
-        "/plugin/httpForward" => encoded(forward::http(host, caller, read(body)?).await?),
-        "/stream/open" => encoded(streams::open(host, caller, read(body)?).await?),
-        "/stream/write" => encoded(streams::write(host, caller, read(body)?).await?),
-        "/stream/close" => streams::close(host, read(body)?).await.map(|()| Bytes::new()),
+        "/message/send" => encode(messages::send(host, decode(body)?).await?),
+        "/channel/messages" => encode(messages::channel_messages(host, decode(body)?).await?),
+        "/conversation/channels" => encode(messages::conversations(host, decode(body)?).await?),
+        "/cluster/config" => encode(cluster::config(host).await?),
+        "/cluster/channels/belongNode" => encode(cluster::channel_nodes(host, decode(body)?)?),
+        "/plugin/httpForward" => encode(forward::forward_http(host, caller, decode(body)?).await?),
+        "/stream/open" => encode(streams::open(host, caller, decode(body)?).await?),
+        "/stream/write" => encode(streams::write(host, caller, decode(body)?).await?),
+        "/stream/close" => streams::close(host, decode(body)?).await.map(|()| Bytes::new()),
         "/close" => {
-            host.leave(caller, conn);
+            host.unregister(caller, conn);
             Ok(Bytes::new())
         }
-        _ => Err(Refusal { status: Status::NOT_FOUND, text: format!("no such path: {path}") }),
+        _ => Err(RequestError { status: Status::NOT_FOUND, message: format!("no such path: {path}") }),
     }
 }
 
-fn read<T: Message + Default>(body: Bytes) -> Result<T, Refusal> {
-    T::decode(body).map_err(|err| Refusal::error(err.to_string()))
+fn decode<T: Message + Default>(body: Bytes) -> Result<T, RequestError> {
+    T::decode(body).map_err(|err| RequestError::new(err.to_string()))
 }
 
 #[expect(clippy::needless_pass_by_value, clippy::unnecessary_wraps, reason = "reads well behind the calls above")]
-fn encoded(answer: impl Message) -> Result<Bytes, Refusal> {
-    Ok(answer.encode_to_vec().into())
+fn encode(response: impl Message) -> Result<Bytes, RequestError> {
+    Ok(response.encode_to_vec().into())
 }

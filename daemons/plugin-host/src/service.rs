@@ -22,54 +22,54 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 use wk_config::{Config, Env, Plugin};
-use wk_lifecycle::{Context, Exit, Failure, InFlight, Kept, OrExit as _, Spec};
-use wk_rpc::http::ApiHttp;
+use wk_lifecycle::{Context, DaemonSpec, Exit, Failure, InFlight, OrExit as _, ReplicatedFiles};
+use wk_rpc::http::ApiHttpClient;
 use wk_types::{Daemon, NodeId};
 
-use crate::host::{Given, Host};
-use crate::limits::{LINK_CLOSE_TIMEOUT, REPLAY_FOR};
+use crate::backlog_service::BacklogService;
+use crate::conn_task::serve;
+use crate::host::{Host, HostParams};
+use crate::limits::{LINK_CLOSE_TIMEOUT, REPLAY_RETENTION_DEFAULT};
 use crate::links::Links;
 use crate::metrics::PluginMetrics;
 use crate::node_api::NodeApi;
-use crate::operate::Operators;
-use crate::programs::{Keeper, Programs};
-use crate::record::Records;
-use crate::serve::serve;
-use crate::socket::Address;
-use crate::{persist, programs, requests};
+use crate::programs::{ProgramManager, Programs};
+use crate::record::RecordStore;
+use crate::socket::SocketAddress;
+use crate::{persist_hook, programs, requests};
 
 /// Health name of the plugin registry.
-const REGISTRY: &str = "wk.plugin-host.registry";
+const REGISTRY_COMPONENT: &str = "wk.plugin-host.registry";
 
 /// Description of this daemon.
-pub const SPEC: Spec = Spec { daemon: Daemon::PluginHost, components: &[REGISTRY] };
+pub const SPEC: DaemonSpec = DaemonSpec { daemon: Daemon::PluginHost, components: &[REGISTRY_COMPONENT] };
 
-/// Pause after an accept error such as EMFILE, so that the loop does not use a whole CPU.
-const ACCEPT_ERROR_PAUSE: Duration = Duration::from_millis(50);
+/// Backoff after an accept error such as EMFILE, so that the loop does not use a whole CPU.
+const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(50);
 
-/// Runs the plugin host. While another node of the cluster serves the clients, it runs no plugins, and only copies their records from that node.
+/// Runs the plugin host. While another node of the cluster serves the clients, it runs no plugins, and only replicates their records from that node.
 ///
 /// # Errors
 /// See [`run`].
-pub async fn at_home(context: Context) -> Result<(), Failure> {
-    if context.rests().await.is_some() {
-        let following = kept(&context).follow(context.table()).or_exit(Exit::Temporary)?;
-        let serves = context.rest().await;
-        following.end().await;
-        if !serves {
+pub async fn run_when_serving(context: Context) -> Result<(), Failure> {
+    if context.standby_lease().await.is_some() {
+        let follower = replicated_files(&context).follow(context.table()).or_exit(Exit::Temporary)?;
+        let is_serving = context.stand_by().await;
+        follower.stop().await;
+        if !is_serving {
             return Ok(());
         }
     }
     Box::pin(run(context)).await
 }
 
-/// Files that are copied from the serving node: the records of plugins with their settings.
-fn kept(context: &Context) -> Kept {
-    let (folder, node) = (records(context.config()), context.config().cluster.node_id);
-    Kept { daemon: Daemon::PluginHost, folder, node, growing: &[], charts: "", exactly: true }
+/// Files that are replicated from the serving node: the records of plugins with their settings.
+fn replicated_files(context: &Context) -> ReplicatedFiles {
+    let (folder, node) = (records_dir(context.config()), context.config().cluster.node_id);
+    ReplicatedFiles { daemon: Daemon::PluginHost, folder, node, append_only: &[], charts_file: "", delete_extraneous: true }
 }
 
-fn records(config: &Config) -> PathBuf {
+fn records_dir(config: &Config) -> PathBuf {
     config.data_path().join("plugin-host")
 }
 
@@ -79,141 +79,141 @@ fn records(config: &Config) -> PathBuf {
 /// [`Failure`]: a socket cannot be opened.
 pub async fn run(context: Context) -> Result<(), Failure> {
     let shutdown = context.shutdown_token();
-    let keeper = Arc::new(Keeper::new(program_rules(context.config())));
-    let host = host(&context, &keeper)?;
-    let (tasks, edges) = (TaskTracker::new(), CancellationToken::new());
-    let (links, incoming) = Links::start(&context, &host, &tasks, &edges);
+    let manager = Arc::new(ProgramManager::new(programs_config(context.config())));
+    let host = create_host(&context, &manager)?;
+    let (tasks, stop_links) = (TaskTracker::new(), CancellationToken::new());
+    let (links, link_server) = Links::start(&context, &host, &tasks, &stop_links);
     context.set_in_flight_source({
-        let (links, incoming) = (links.clone(), incoming.clone());
-        move || InFlight { unsettled: links.unsettled() + incoming.unsettled(), ..InFlight::default() }
+        let (links, link_server) = (links.clone(), link_server.clone());
+        move || InFlight { unsettled: links.unsettled() + link_server.unsettled(), ..InFlight::default() }
     });
-    let neighbours = tokio::spawn({
-        let (context, incoming) = (context.clone(), incoming.clone());
+    let rpc_server = tokio::spawn({
+        let (context, link_server) = (context.clone(), link_server.clone());
         let routes = Routes::new(host.clone().into_service())
-            .add_service(Operators(host.clone()).into_service())
-            .add_service(kept(&context).into_service());
-        async move { context.serve_link_beside(routes, Some(incoming.beside()), std::future::pending()).await }
+            .add_service(BacklogService(host.clone()).into_service())
+            .add_service(replicated_files(&context).into_service());
+        async move { context.serve_link_with(routes, Some(link_server.raw_handler()), std::future::pending()).await }
     });
     // Cancel-safe: everything that was started is ended below.
-    let served = tokio::select! {
-        served = work(&context, &host, &links, &keeper) => served,
+    let result = tokio::select! {
+        result = serve_plugins(&context, &host, &links, &manager) => result,
         () = shutdown.cancelled() => Ok(()),
     };
-    links.tell(!host.config().required.is_empty());
-    context.component(REGISTRY).not_serving();
-    keeper.end().await;
-    incoming.close(LINK_CLOSE_TIMEOUT).await;
-    host.end().await;
-    host.address().leave();
-    edges.cancel();
+    links.set_send_hook(!host.config().required.is_empty());
+    context.component(REGISTRY_COMPONENT).set_not_serving();
+    manager.stop_all().await;
+    link_server.close(LINK_CLOSE_TIMEOUT).await;
+    host.shutdown().await;
+    host.address().unlink();
+    stop_links.cancel();
     tasks.close();
     tasks.wait().await;
-    neighbours.abort();
-    served
+    rpc_server.abort();
+    result
 }
 
-fn host(context: &Context, keeper: &Arc<Keeper>) -> Result<Host, Failure> {
+fn create_host(context: &Context, manager: &Arc<ProgramManager>) -> Result<Host, Failure> {
     let config = context.config();
-    let given = Given {
+    let params = HostParams {
         node: NodeId(config.cluster.node_id),
-        address: address(context),
+        address: socket_address(context),
         config: config.plugin.clone(),
-        data: config.plugin_data_path(),
-        records: Arc::new(Records::open(&records(config)).or_exit(Exit::BadConfig)?),
-        programs: Arc::clone(keeper) as Arc<dyn Programs>,
-        node_api: NodeApi(ApiHttp::new(context.table())),
+        data_dir: config.plugin_data_path(),
+        records: Arc::new(RecordStore::open(&records_dir(config)).or_exit(Exit::BadConfig)?),
+        programs: Arc::clone(manager) as Arc<dyn Programs>,
+        node_api: NodeApi(ApiHttpClient::new(context.table())),
         metrics: PluginMetrics::register(context.metrics()),
         cluster: context.cluster(),
     };
-    Host::new(given).or_exit(Exit::BadConfig)
+    Host::new(params).or_exit(Exit::BadConfig)
 }
 
 /// Serves plugins after the supervisor has activated this daemon.
-async fn work(context: &Context, host: &Host, links: &Links, keeper: &Arc<Keeper>) -> Result<(), Failure> {
+async fn serve_plugins(context: &Context, host: &Host, links: &Links, manager: &Arc<ProgramManager>) -> Result<(), Failure> {
     context.activated().await;
     let (address, listener) = (host.address(), listen(host.address())?);
     tracing::info!(%address, "plugins connect here");
-    let replay_for = context.config().webhook.replay_for.unwrap_or(REPLAY_FOR);
-    host.tasks().spawn(persist::keep_following(host.clone(), host.cluster().clone(), replay_for, host.end_token()));
-    context.component(REGISTRY).serving();
-    context.ready();
+    let replay_for = context.config().webhook.replay_for.unwrap_or(REPLAY_RETENTION_DEFAULT);
+    host.tasks().spawn(persist_hook::manage_subscriptions(host.clone(), host.cluster().clone(), replay_for, host.shutdown_token()));
+    context.component(REGISTRY_COMPONENT).set_serving();
+    context.set_ready();
     tokio::join!(
-        accept(&listener, address.is_open(), host, context),
-        links.keep_telling(host),
-        links.keep_binding(host),
-        requests::keep_ending(host),
-        count(host),
-        run_programs(keeper, host, &context.config().plugin)
+        accept_loop(&listener, address.is_abstract(), host, context),
+        links.sync_send_hook(host),
+        links.sync_bindings(host),
+        requests::close_abandoned_streams(host),
+        update_metrics(host),
+        run_programs(manager, host, &context.config().plugin)
     );
     Ok(())
 }
 
 /// Returns the operator's settings for programs.
-fn program_rules(config: &Config) -> programs::Rules {
+fn programs_config(config: &Config) -> programs::ProgramsConfig {
     let plugin = &config.plugin;
-    programs::Rules {
-        folder: config.plugins_path(),
-        data: config.plugin_data_path(),
-        fenced: config.supervisor.sandbox,
-        stop_within: plugin.stop_timeout,
-        memory: (plugin.memory, plugin.memory_of.iter().map(|of| (of.no.clone(), of.bytes)).collect()),
+    programs::ProgramsConfig {
+        programs_dir: config.plugins_path(),
+        data_root: config.plugin_data_path(),
+        sandboxed: config.supervisor.sandbox,
+        stop_timeout: plugin.stop_timeout,
+        memory_limits: (plugin.memory, plugin.memory_of.iter().map(|limit| (limit.plugin_no.clone(), limit.bytes)).collect()),
         env: plugin.env.iter().map(|variable| (variable.name.clone(), variable.value.expose().to_owned())).collect(),
-        inherited: Env::process(),
+        inherited_env: Env::from_process(),
     }
 }
 
-async fn run_programs(keeper: &Arc<Keeper>, host: &Host, config: &Plugin) {
+async fn run_programs(manager: &Arc<ProgramManager>, host: &Host, config: &Plugin) {
     if !config.enable {
         tracing::info!("plugin.enable is false: no programs run");
         return;
     }
-    keeper.run(host.clone(), host.address().to_string(), config.hot_reload, &config.install).await;
+    manager.run(host.clone(), host.address().to_string(), config.hot_reload, &config.install).await;
 }
 
 /// Returns the address to which plugins connect.
-fn address(context: &Context) -> Address {
-    let wished = &context.config().plugin.socket_path;
-    if wished.is_empty() {
-        return Address::of(&context.runtime_dir().join("plugin.sock"));
+fn socket_address(context: &Context) -> SocketAddress {
+    let configured = &context.config().plugin.socket_path;
+    if configured.is_empty() {
+        return SocketAddress::for_path(&context.runtime_dir().join("plugin.sock"));
     }
-    let address = Address::of(wished.as_ref());
-    if address.is_open() {
-        tracing::warn!(wished, %address, "socket path has capitals or over 100 bytes: plugins use an abstract socket");
+    let address = SocketAddress::for_path(configured.as_ref());
+    if address.is_abstract() {
+        tracing::warn!(configured, %address, "socket path has capitals or over 100 bytes: plugins use an abstract socket");
     }
     address
 }
 
-fn listen(address: &Address) -> Result<UnixListener, Failure> {
-    let failed = |err| Failure::new(Exit::BadConfig, format!("plugin.socketPath = {address}: {err}"));
-    address.listen().and_then(UnixListener::from_std).map_err(failed)
+fn listen(address: &SocketAddress) -> Result<UnixListener, Failure> {
+    let to_failure = |err| Failure::new(Exit::BadConfig, format!("plugin.socketPath = {address}: {err}"));
+    address.listen().and_then(UnixListener::from_std).map_err(to_failure)
 }
 
-/// Accepts connections of plugins. If `open` is true, any local user can reach the socket, so the user of each peer is checked.
-async fn accept(listener: &UnixListener, open: bool, host: &Host, context: &Context) {
-    let content_max = usize::try_from(context.config().plugin.max_frame.0).unwrap_or(usize::MAX);
+/// Accepts connections of plugins. If `check_peer_uid` is true, any local user can reach the socket, so the user of each peer is checked.
+async fn accept_loop(listener: &UnixListener, check_peer_uid: bool, host: &Host, context: &Context) {
+    let content_bytes_max = usize::try_from(context.config().plugin.max_frame.0).unwrap_or(usize::MAX);
     loop {
         match listener.accept().await {
-            Ok((stream, _)) if open && !is_ours(&stream) => tracing::warn!("a plugin of another user was refused"),
-            Ok((stream, _)) => drop(host.tasks().spawn(serve(stream, host.clone(), content_max))),
+            Ok((stream, _)) if check_peer_uid && !is_trusted_peer(&stream) => tracing::warn!("a plugin of another user was refused"),
+            Ok((stream, _)) => drop(host.tasks().spawn(serve(stream, host.clone(), content_bytes_max))),
             Err(err) => {
                 tracing::warn!(%err, "accept failed");
-                tokio::time::sleep(ACCEPT_ERROR_PAUSE).await;
+                tokio::time::sleep(ACCEPT_ERROR_BACKOFF).await;
             }
         }
     }
 }
 
 /// Whether the peer runs as root or as the user of this process.
-fn is_ours(stream: &UnixStream) -> bool {
+fn is_trusted_peer(stream: &UnixStream) -> bool {
     stream.peer_cred().is_ok_and(|peer| peer.uid() == 0 || peer.uid() == Uid::effective().as_raw())
 }
 
 /// Keeps the metrics up to date.
-async fn count(host: &Host) {
-    let mut changes = host.changes();
+async fn update_metrics(host: &Host) {
+    let mut changes = host.watch_changes();
     loop {
-        let registered = host.registry().all().filter(|plugin| plugin.connected().is_some()).count();
-        host.metrics().registered.set(i64::try_from(registered).unwrap_or(i64::MAX));
+        let registered_plugins = host.registry().iter().filter(|plugin| plugin.active_conn().is_some()).count();
+        host.metrics().registered_plugins.set(i64::try_from(registered_plugins).unwrap_or(i64::MAX));
         if changes.changed().await.is_err() {
             return;
         }

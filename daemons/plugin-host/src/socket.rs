@@ -15,40 +15,40 @@ use crate::limits::SOCKET_PATH_BYTES_MAX;
 
 /// A socket address that every plugin can use. `Display` formats it for the plugin's argument `--socket`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Address {
+pub(crate) enum SocketAddress {
     /// Path of a socket file.
     Path(PathBuf),
     /// Name in the abstract namespace.
-    Name(String),
+    Abstract(String),
 }
 
-impl fmt::Display for Address {
+impl fmt::Display for SocketAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Path(path) => write!(f, "{}", path.display()),
-            Self::Name(name) => write!(f, "@{name}"),
+            Self::Abstract(name) => write!(f, "@{name}"),
         }
     }
 }
 
-impl Address {
-    /// Returns the address for the path `wished`, or an abstract name if plugins cannot use this path.
-    pub(crate) fn of(wished: &Path) -> Self {
-        match wished.to_str() {
-            Some(text) if text.len() <= SOCKET_PATH_BYTES_MAX && text.to_lowercase() == text => Self::Path(wished.to_owned()),
-            _ => Self::Name(format!("wk-plugins-{:08x}", crc32fast::hash(wished.as_os_str().as_encoded_bytes()))),
+impl SocketAddress {
+    /// Returns the address for the path `path`, or an abstract name if plugins cannot use this path.
+    pub(crate) fn for_path(path: &Path) -> Self {
+        match path.to_str() {
+            Some(text) if text.len() <= SOCKET_PATH_BYTES_MAX && text.to_lowercase() == text => Self::Path(path.to_owned()),
+            _ => Self::Abstract(format!("wk-plugins-{:08x}", crc32fast::hash(path.as_os_str().as_encoded_bytes()))),
         }
     }
 
     /// Opens the socket. A socket file from an earlier host is replaced, unless a process still listens on it.
     pub(crate) fn listen(&self) -> io::Result<UnixListener> {
         let listener = match self {
-            Self::Name(name) => UnixListener::bind_addr(&SocketAddr::from_abstract_name(name)?)?,
+            Self::Abstract(name) => UnixListener::bind_addr(&SocketAddr::from_abstract_name(name)?)?,
             Self::Path(path) => {
                 if let Some(folder) = path.parent() {
                     fs::create_dir_all(folder)?;
                 }
-                clear(path)?;
+                remove_stale_socket(path)?;
                 let listener = UnixListener::bind(path)?;
                 fs::set_permissions(path, fs::Permissions::from_mode(0o660))?;
                 listener
@@ -59,9 +59,9 @@ impl Address {
     }
 
     /// Removes the socket file, unless another host already listens there.
-    pub(crate) fn leave(&self) {
+    pub(crate) fn unlink(&self) {
         if let Self::Path(path) = self
-            && let Err(err) = clear(path)
+            && let Err(err) = remove_stale_socket(path)
             && err.kind() != io::ErrorKind::AddrInUse
         {
             tracing::warn!(path = %path.display(), %err, "the socket of plugins was not removed");
@@ -69,15 +69,15 @@ impl Address {
     }
 
     /// Whether any process can connect, so that the user of each peer must be checked.
-    pub(crate) fn is_open(&self) -> bool {
-        matches!(self, Self::Name(_))
+    pub(crate) fn is_abstract(&self) -> bool {
+        matches!(self, Self::Abstract(_))
     }
 }
 
 /// Removes a socket file, unless a process still listens there.
-fn clear(path: &Path) -> io::Result<()> {
-    let Ok(found) = fs::symlink_metadata(path) else { return Ok(()) };
-    if !found.file_type().is_socket() {
+fn remove_stale_socket(path: &Path) -> io::Result<()> {
+    let Ok(metadata) = fs::symlink_metadata(path) else { return Ok(()) };
+    if !metadata.file_type().is_socket() {
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, "the file exists and is not a socket"));
     }
     if UnixStream::connect(path).is_ok() {
@@ -91,32 +91,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_that_plugins_cannot_dial_is_replaced_by_a_name() {
-        assert_eq!(Address::of(Path::new("/run/wk/1001/plugin.sock")).to_string(), "/run/wk/1001/plugin.sock");
-        let long = format!("/{}", "x".repeat(100));
-        for path in ["/srv/Data/x.sock", "/srv/ÄRGER/x.sock", &long] {
-            let text = Address::of(Path::new(path)).to_string();
+    fn unusable_path_falls_back_to_abstract_socket() {
+        assert_eq!(SocketAddress::for_path(Path::new("/run/wk/1001/plugin.sock")).to_string(), "/run/wk/1001/plugin.sock");
+        let long_path = format!("/{}", "x".repeat(100));
+        for path in ["/srv/Data/x.sock", "/srv/ÄRGER/x.sock", &long_path] {
+            let text = SocketAddress::for_path(Path::new(path)).to_string();
             assert!(text.starts_with("@wk-plugins-") && text.to_lowercase() == text, "{path}: {text}");
         }
     }
 
     #[test]
-    fn only_a_socket_that_nobody_serves_is_replaced() {
+    fn replaces_only_stale_socket_files() {
         // Names of temporary folders usually have capitals, which plugins cannot use.
         let dir = tempfile::Builder::new().rand_bytes(0).prefix(&format!("wk-plugin-{}", std::process::id())).tempdir().unwrap();
-        let address = Address::of(&dir.path().join("new/plugin.sock"));
-        assert!(!address.is_open());
-        let first = address.listen().unwrap();
+        let address = SocketAddress::for_path(&dir.path().join("new/plugin.sock"));
+        assert!(!address.is_abstract());
+        let listener = address.listen().unwrap();
         assert_eq!(address.listen().unwrap_err().kind(), io::ErrorKind::AddrInUse);
-        address.leave();
+        address.unlink();
         assert_eq!(address.listen().unwrap_err().kind(), io::ErrorKind::AddrInUse, "it is served");
-        drop(first);
+        drop(listener);
         drop(address.listen().unwrap());
-        address.leave();
+        address.unlink();
         assert!(!dir.path().join("new/plugin.sock").exists());
         let file = dir.path().join("file");
         fs::write(&file, "precious").unwrap();
-        assert_eq!(Address::of(&file).listen().unwrap_err().kind(), io::ErrorKind::AlreadyExists);
+        assert_eq!(SocketAddress::for_path(&file).listen().unwrap_err().kind(), io::ErrorKind::AlreadyExists);
         assert!(file.exists());
     }
 }

@@ -10,73 +10,73 @@ use serde_json::{Value, json};
 use wk_testkit::client::{Client, Login};
 use wk_testkit::http::Api;
 use wk_testkit::node::{Node, Options};
-use wk_testkit::sink::Sink;
-use wk_testkit::until;
+use wk_testkit::wait_until;
+use wk_testkit::webhook_sink::WebhookSink;
 
-use crate::load::{Load, users};
+use crate::load::{Load, pair_uids};
 
 /// Creates a backup and returns the result of the command.
-pub(crate) async fn backup(node: &Node, to: &Path, more: &[&str]) -> anyhow::Result<Value> {
-    let to = to.to_str().context("a path")?;
-    let args: Vec<&str> = ["backup", "-o", "json", to].into_iter().chain(more.iter().copied()).collect();
-    let text = node.must_wkctl(&args).await?;
+pub(crate) async fn create_backup(node: &Node, target: &Path, extra_args: &[&str]) -> anyhow::Result<Value> {
+    let target = target.to_str().context("a path")?;
+    let args: Vec<&str> = ["backup", "-o", "json", target].into_iter().chain(extra_args.iter().copied()).collect();
+    let text = node.wkctl_ok(&args).await?;
     Ok(serde_json::from_str(text.lines().last().context("no result")?)?)
 }
 
 async fn send(api: &Api, group: &str, text: &str) -> anyhow::Result<()> {
     let body = json!({"from_uid": "ann", "channel_id": group, "channel_type": 2, "payload": STANDARD.encode(text)});
-    api.must("/message/send", &body).await.map(drop)
+    api.post_ok("/message/send", &body).await.map(drop)
 }
 
 /// Polls, because `wkctl status` leaves out the line about backups when the cluster daemon is slow.
-async fn status_says(node: &Node, words: &str) -> anyhow::Result<()> {
-    until(words, async || Ok(node.must_wkctl(&["status"]).await?.contains(words).then_some(()))).await
+async fn wait_status_contains(node: &Node, needle: &str) -> anyhow::Result<()> {
+    wait_until(needle, async || Ok(node.wkctl_ok(&["status"]).await?.contains(needle).then_some(()))).await
 }
 
 /// Stores at least one entry of every kind that applications can store.
-async fn fill(api: &Api) -> anyhow::Result<()> {
-    api.token("ann", "t1", 0).await?;
-    api.token("ben", "t2", 1).await?;
-    api.group("g1", &["ann", "ben", "cat"]).await?;
-    api.group("团队 a", &["ann"]).await?;
+async fn populate(api: &Api) -> anyhow::Result<()> {
+    api.set_token("ann", "t1", 0).await?;
+    api.set_token("ben", "t2", 1).await?;
+    api.create_group("g1", &["ann", "ben", "cat"]).await?;
+    api.create_group("团队 a", &["ann"]).await?;
     for n in 0..30 {
         send(api, "g1", &format!("message {n}")).await?;
     }
-    let pair = |header: Value, text: &str| json!({"from_uid": "ann", "channel_id": "ben", "channel_type": 1, "header": header, "payload": STANDARD.encode(text)});
-    api.must("/message/send", &pair(json!({"red_dot": 1}), "hi")).await?;
-    api.must("/message/send", &pair(json!({"sync_once": 1}), "a command")).await?;
-    let of_group = |more: Value| {
+    let person_message = |header: Value, text: &str| json!({"from_uid": "ann", "channel_id": "ben", "channel_type": 1, "header": header, "payload": STANDARD.encode(text)});
+    api.post_ok("/message/send", &person_message(json!({"red_dot": 1}), "hi")).await?;
+    api.post_ok("/message/send", &person_message(json!({"sync_once": 1}), "a command")).await?;
+    let group_body = |fields: Value| {
         let mut body = json!({"channel_id": "g1", "channel_type": 2});
-        body.as_object_mut().into_iter().for_each(|body| body.extend(more.as_object().cloned().unwrap_or_default()));
+        body.as_object_mut().into_iter().for_each(|body| body.extend(fields.as_object().cloned().unwrap_or_default()));
         body
     };
     for (path, body) in [
         ("/user/systemuids_add", json!({"uids": ["robot"]})),
-        ("/channel/blacklist_add", of_group(json!({"uids": ["dan"]}))),
-        ("/channel/whitelist_add", of_group(json!({"uids": ["ann", "ben"]}))),
+        ("/channel/blacklist_add", group_body(json!({"uids": ["dan"]}))),
+        ("/channel/whitelist_add", group_body(json!({"uids": ["ann", "ben"]}))),
         ("/channel/info", json!({"channel_id": "团队 a", "channel_type": 2, "ban": 1})),
-        ("/messages/delete", of_group(json!({"login_uid": "ann", "message_seqs": [3]}))),
-        ("/conversations/clearUnread", of_group(json!({"uid": "ben"}))),
-        ("/conversations/setUnread", of_group(json!({"uid": "cat", "unread": 4}))),
+        ("/messages/delete", group_body(json!({"login_uid": "ann", "message_seqs": [3]}))),
+        ("/conversations/clearUnread", group_body(json!({"uid": "ben"}))),
+        ("/conversations/setUnread", group_body(json!({"uid": "cat", "unread": 4}))),
     ] {
-        api.must(path, &body).await?;
+        api.post_ok(path, &body).await?;
     }
     // The conversations and the command become visible shortly after their messages.
-    until("the conversations of a pair and its command", async || {
-        let commands = api.must("/message/sync", &json!({"uid": "ben", "limit": 100})).await?;
-        let mut known = commands.as_array().is_some_and(|commands| !commands.is_empty());
-        for (uid, other) in [("ann", "ben"), ("ben", "ann")] {
-            let shown = api.must("/conversation/sync", &json!({"uid": uid, "msg_count": 1})).await?;
-            known &= shown.as_array().into_iter().flatten().any(|one| one["channel_id"] == other);
+    wait_until("the conversations of a pair and its command", async || {
+        let commands = api.post_ok("/message/sync", &json!({"uid": "ben", "limit": 100})).await?;
+        let mut is_visible = commands.as_array().is_some_and(|commands| !commands.is_empty());
+        for (uid, peer) in [("ann", "ben"), ("ben", "ann")] {
+            let response = api.post_ok("/conversation/sync", &json!({"uid": uid, "msg_count": 1})).await?;
+            is_visible &= response.as_array().into_iter().flatten().any(|conversation| conversation["channel_id"] == peer);
         }
-        Ok(known.then_some(()))
+        Ok(is_visible.then_some(()))
     })
     .await
 }
 
 /// Returns the answers about all stored entries, for applications and for operators.
-async fn answers(api: &Api) -> anyhow::Result<Vec<(String, Value)>> {
-    let mut all = Vec::new();
+async fn query_all(api: &Api) -> anyhow::Result<Vec<(String, Value)>> {
+    let mut responses = Vec::new();
     for path in [
         "/user/systemuids",
         "/cluster/users",
@@ -93,129 +93,130 @@ async fn answers(api: &Api) -> anyhow::Result<Vec<(String, Value)>> {
     ] {
         let (status, text) = api.get(path).await?;
         ensure!(status == 200, "{path}: {status} {text}");
-        all.push((path.to_owned(), serde_json::from_str(&text)?));
+        responses.push((path.to_owned(), serde_json::from_str(&text)?));
     }
     for uid in ["ann", "ben", "cat"] {
-        let questions = [
+        let requests = [
             ("/conversation/sync", json!({"uid": uid, "msg_count": 5})),
             ("/conversation/channels", json!({"uid": uid})),
             ("/message/sync", json!({"uid": uid, "limit": 100})),
         ];
-        for (path, body) in questions {
-            all.push((format!("{path} of {uid}"), api.must(path, &body).await?));
+        for (path, body) in requests {
+            responses.push((format!("{path} of {uid}"), api.post_ok(path, &body).await?));
         }
-        all.push((format!("g1 as {uid}"), api.history(uid, "g1", 2).await?.into()));
+        responses.push((format!("g1 as {uid}"), api.history(uid, "g1", 2).await?.into()));
     }
-    all.push(("ann and ben".to_owned(), api.history("ann", "ben", 1).await?.into()));
-    Ok(all)
+    responses.push(("ann and ben".to_owned(), api.history("ann", "ben", 1).await?.into()));
+    Ok(responses)
 }
 
-async fn answers_as_before(node: &Node, before: &[(String, Value)]) -> anyhow::Result<()> {
-    for ((question, before), (_, now)) in before.iter().zip(answers(&node.api().await?).await?) {
-        assert_eq!(*before, now, "{question}\n{}", node.story());
+async fn assert_same_responses(node: &Node, before: &[(String, Value)]) -> anyhow::Result<()> {
+    for ((request, before), (_, after)) in before.iter().zip(query_all(&node.api().await?).await?) {
+        assert_eq!(*before, after, "{request}\n{}", node.log_tail());
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn a_restored_node_answers_as_before_and_clients_that_were_ahead_miss_nothing() -> anyhow::Result<()> {
-    let (dir, sink) = (tempfile::tempdir()?, Sink::start().await?);
-    let (file, options) = (dir.path().join("node.tar"), Options { extra: format!("webhook:\n  httpAddr: \"{}\"", sink.url()) });
-    let old = Node::start(&options).await?;
-    let api = old.api().await?;
-    fill(&api).await?;
-    let before = answers(&api).await?;
-    status_says(&old, "no backup").await?;
+async fn restore_preserves_data_and_clients_ahead_miss_nothing() -> anyhow::Result<()> {
+    let (dir, sink) = (tempfile::tempdir()?, WebhookSink::start().await?);
+    let (file, options) = (dir.path().join("node.tar"), Options { extra_yaml: format!("webhook:\n  httpAddr: \"{}\"", sink.url()) });
+    let old_node = Node::start(&options).await?;
+    let api = old_node.api().await?;
+    populate(&api).await?;
+    let before = query_all(&api).await?;
+    wait_status_contains(&old_node, "no backup").await?;
 
-    let load = Load::start(old.tcp().await?, 2);
-    load.reach(200).await?;
-    let acknowledged = load.count();
-    let made = backup(&old, &file, &[]).await?;
-    assert_eq!(made["bytes"], std::fs::metadata(&file)?.len());
-    load.reach(acknowledged + 100).await?;
+    let load = Load::start(old_node.tcp().await?, 2);
+    load.wait_acked(200).await?;
+    let acknowledged = load.acked_count();
+    let result = create_backup(&old_node, &file, &[]).await?;
+    assert_eq!(result["bytes"], std::fs::metadata(&file)?.len());
+    load.wait_acked(acknowledged + 100).await?;
     let mut acked = load.finish().await?;
     acked.sort_by_key(|acked| acked.message_seq);
-    status_says(&old, "last backup").await?;
-    let config = old.dir().join("wukongim.yaml");
-    let refused = old.wkctl(&["restore", file.to_str().context("a path")?, "--config", config.to_str().context("a path")?]).await?;
+    wait_status_contains(&old_node, "last backup").await?;
+    let config = old_node.dir().join("wukongim.yaml");
+    let refused = old_node.wkctl(&["restore", file.to_str().context("a path")?, "--config", config.to_str().context("a path")?]).await?;
     assert_eq!(refused.status.code(), Some(75), "the node runs");
 
     // Messages that clients have, but the backup does not.
     for n in 0..5 {
         send(&api, "g1", &format!("lost {n}")).await?;
     }
-    let known = api.history("ann", "g1", 2).await?.last().context("a message")?["message_seq"].as_u64().context("a number")?;
-    let heard = |events: &[Value]| events.iter().any(|message| message["payload"] == STANDARD.encode("lost 4"));
-    sink.wait(heard).await?;
-    drop(old);
+    let last_known_seq = api.history("ann", "g1", 2).await?.last().context("a message")?["message_seq"].as_u64().context("a number")?;
+    let has_last_message = |events: &[Value]| events.iter().any(|message| message["payload"] == STANDARD.encode("lost 4"));
+    sink.wait_messages(has_last_message).await?;
+    drop(old_node);
 
     let mut node = Node::start_restored(&[&file], &options).await?;
-    answers_as_before(&node, &before).await?;
+    assert_same_responses(&node, &before).await?;
     let api = node.api().await?;
-    let mut kept = 0;
+    let mut restored_count = 0;
     for pair in 0..2 {
-        let (left, right) = users(pair);
+        let (left, right) = pair_uids(pair);
         for (message, acked) in api.history(&left, &right, 1).await?.iter().zip(acked.iter().filter(|acked| acked.pair == pair)) {
             assert_eq!((&message["message_id"], &message["message_seq"]), (&json!(acked.message_id), &json!(acked.message_seq)));
-            kept += 1;
+            restored_count += 1;
         }
     }
-    assert!(kept >= acknowledged, "{kept} of {acknowledged} messages that were acknowledged before the backup");
+    assert!(restored_count >= acknowledged, "{restored_count} of {acknowledged} messages that were acknowledged before the backup");
 
     let mut ben = Client::connect(node.tcp().await?, &Login { token: "t2".to_owned(), device_flag: 1, ..Login::new("ben") }).await?;
     send(&api, "g1", "next").await?;
-    assert!(ben.message().await?.message_seq > known);
-    let since = json!({
-        "login_uid": "ben", "channel_id": "g1", "channel_type": 2, "start_message_seq": known + 1, "end_message_seq": 0, "limit": 10,
+    assert!(ben.next_message().await?.message_seq > last_known_seq);
+    let sync_request = json!({
+        "login_uid": "ben", "channel_id": "g1", "channel_type": 2, "start_message_seq": last_known_seq + 1, "end_message_seq": 0, "limit": 10,
         "pull_mode": 1,
     });
-    let new = api.must("/channel/messagesync", &since).await?;
-    assert_eq!(new["messages"].as_array().map(Vec::len), Some(1), "{new}");
-    assert_eq!(new["messages"][0]["payload"], STANDARD.encode("next"));
-    let told = sink.wait(|events| events.iter().any(|message| message["payload"] == STANDARD.encode("next"))).await?;
-    let ids: BTreeSet<i64> = told.iter().filter_map(|message| message["message_id"].as_i64()).collect();
-    assert_eq!(ids.len(), told.len(), "the webhook got a message twice");
+    let synced = api.post_ok("/channel/messagesync", &sync_request).await?;
+    assert_eq!(synced["messages"].as_array().map(Vec::len), Some(1), "{synced}");
+    assert_eq!(synced["messages"][0]["payload"], STANDARD.encode("next"));
+    let notified = sink.wait_messages(|events| events.iter().any(|message| message["payload"] == STANDARD.encode("next"))).await?;
+    let ids: BTreeSet<i64> = notified.iter().filter_map(|message| message["message_id"].as_i64()).collect();
+    assert_eq!(ids.len(), notified.len(), "the webhook got a message twice");
     drop(ben);
-    until("nobody is there", async || Ok((api.must("/user/onlinestatus", &json!(["ben"])).await? == json!([])).then_some(()))).await?;
+    wait_until("nobody is there", async || Ok((api.post_ok("/user/onlinestatus", &json!(["ben"])).await? == json!([])).then_some(())))
+        .await?;
 
-    let before = answers(&api).await?;
+    let before = query_all(&api).await?;
     node.stop().await?;
     node.restart().await?;
-    answers_as_before(&node, &before).await?;
+    assert_same_responses(&node, &before).await?;
     node.kill_all().await?;
     node.restart().await?;
-    answers_as_before(&node, &before).await
+    assert_same_responses(&node, &before).await
 }
 
 /// Returns the backups in a folder, sorted by name.
-fn kept(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
+fn list_backups(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut files: Vec<PathBuf> = std::fs::read_dir(folder)?.map(|entry| entry.map(|entry| entry.path())).collect::<Result<_, _>>()?;
     files.sort();
     Ok(files)
 }
 
 #[tokio::test]
-async fn increments_are_restored_with_the_full_backup_that_stays_for_them() -> anyhow::Result<()> {
+async fn increments_restore_with_retained_full_backup() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let folder = dir.path().join("backups/");
-    let text = folder.to_str().context("a path")?;
+    let folder_arg = folder.to_str().context("a path")?;
     let node = Node::start(&Options::default()).await?;
     let api = node.api().await?;
-    api.group("g", &["ann"]).await?;
+    api.create_group("g", &["ann"]).await?;
     for day in 0..5 {
         send(&api, "g", &format!("day {day}")).await?;
-        let since: &[&str] = if day < 2 { &[] } else { &["--since", text] };
-        let made = backup(&node, &folder, &[since, &["--keep", "2"][..]].concat()).await?;
-        assert_eq!(made["full"], day < 2);
+        let since_args: &[&str] = if day < 2 { &[] } else { &["--since", folder_arg] };
+        let result = create_backup(&node, &folder, &[since_args, &["--keep", "2"][..]].concat()).await?;
+        assert_eq!(result["full"], day < 2);
     }
-    let files = kept(&folder)?;
-    let [full, before, last] = files.as_slice() else { anyhow::bail!("{files:?}") };
-    for file in [before, last] {
+    let files = list_backups(&folder)?;
+    let [full, previous, last] = files.as_slice() else { anyhow::bail!("{files:?}") };
+    for file in [previous, last] {
         let (target, file) = (dir.path().join("tried"), file.to_str().context("a path")?);
         let (full, target) = (full.to_str().context("a path")?, target.to_str().context("a path")?);
-        node.must_wkctl(&["restore", "--check", file]).await?;
+        node.wkctl_ok(&["restore", "--check", file]).await?;
         assert_eq!(node.wkctl(&["restore", file, "--data", target]).await?.status.code(), Some(64), "an increment needs its base");
-        node.must_wkctl(&["restore", full, file, "--data", target]).await?;
+        node.wkctl_ok(&["restore", full, file, "--data", target]).await?;
         std::fs::remove_dir_all(target)?;
     }
     drop(node);

@@ -2,52 +2,52 @@
 
 use wk_testkit::node::{Node, Options};
 
-use crate::load::{Load, check};
+use crate::load::{Load, check_history};
 
 const PAIRS: usize = 8;
 
-async fn survives(instance: &str) -> anyhow::Result<()> {
+async fn assert_survives_kill(instance: &str) -> anyhow::Result<()> {
     let node = Node::start(&Options::default()).await?;
     let load = Load::start(node.tcp().await?, PAIRS);
-    load.reach(100).await?;
+    load.wait_acked(100).await?;
     node.kill_and_wait(instance).await?;
-    load.reach(load.count() + 100).await.map_err(|e| e.context(node.story()))?;
+    load.wait_acked(load.acked_count() + 100).await.map_err(|e| e.context(node.log_tail()))?;
     let acked = load.finish().await?;
-    check(&node.api().await?, PAIRS, &acked).await.map_err(|e| e.context(node.story()))
+    check_history(&node.api().await?, PAIRS, &acked).await.map_err(|e| e.context(node.log_tail()))
 }
 
 #[tokio::test]
-async fn acknowledged_messages_survive_the_death_of_the_cluster_daemon() -> anyhow::Result<()> {
-    survives("cluster@0").await
+async fn acked_messages_survive_cluster_daemon_kill() -> anyhow::Result<()> {
+    assert_survives_kill("cluster@0").await
 }
 
 #[tokio::test]
-async fn clients_stay_when_a_user_worker_dies() -> anyhow::Result<()> {
-    survives("worker.user@0").await
+async fn clients_survive_user_worker_kill() -> anyhow::Result<()> {
+    assert_survives_kill("worker.user@0").await
 }
 
 #[tokio::test]
-async fn clients_stay_when_a_channel_worker_dies() -> anyhow::Result<()> {
-    survives("worker.channel@0").await
+async fn clients_survive_channel_worker_kill() -> anyhow::Result<()> {
+    assert_survives_kill("worker.channel@0").await
 }
 
 #[tokio::test]
-async fn clients_stay_when_a_push_worker_dies() -> anyhow::Result<()> {
-    survives("worker.push@0").await
+async fn clients_survive_push_worker_kill() -> anyhow::Result<()> {
+    assert_survives_kill("worker.push@0").await
 }
 
 #[tokio::test]
-async fn acknowledged_messages_survive_the_death_of_the_node() -> anyhow::Result<()> {
+async fn acked_messages_survive_node_kill() -> anyhow::Result<()> {
     let mut node = Node::start(&Options::default()).await?;
     let load = Load::start(node.tcp().await?, PAIRS);
-    load.reach(200).await?;
+    load.wait_acked(200).await?;
     node.kill_all().await?;
     let acked = load.finish().await?;
     node.restart().await?;
-    check(&node.api().await?, PAIRS, &acked).await.map_err(|e| e.context(node.story()))?;
+    check_history(&node.api().await?, PAIRS, &acked).await.map_err(|e| e.context(node.log_tail()))?;
     // The log continues without a gap or duplicate.
     let load = Load::start(node.tcp().await?, PAIRS);
-    load.reach(8).await?;
+    load.wait_acked(8).await?;
     drop(load.finish().await?);
     Ok(())
 }

@@ -8,7 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
-use wk_testkit::PATIENCE;
+use wk_testkit::TEST_TIMEOUT;
 use wk_testkit::client::{Client, Login};
 use wk_testkit::moderator::Moderator;
 use wk_testkit::node::{Node, Options};
@@ -18,27 +18,27 @@ const SUCCESS: u8 = 1;
 const NOT_ALLOWED: u8 = 11;
 const TRY_AGAIN: u8 = 15;
 
-fn options(moderator: &Moderator, more: &str) -> Options {
-    Options { extra: format!("hooks:\n  beforeSend:\n    url: {}\n{more}", moderator.url()) }
+fn hook_options(moderator: &Moderator, extra_yaml: &str) -> Options {
+    Options { extra_yaml: format!("hooks:\n  beforeSend:\n    url: {}\n{extra_yaml}", moderator.url()) }
 }
 
 /// Returns the payloads of a group, in order.
-async fn texts(node: &Node, group: &str) -> anyhow::Result<Vec<String>> {
+async fn history_texts(node: &Node, group: &str) -> anyhow::Result<Vec<String>> {
     let history = node.api().await?.history("ann", group, 2).await?;
     let text = |message: &Value| STANDARD.decode(message["payload"].as_str().unwrap_or_default()).map(String::from_utf8);
     history.iter().map(|message| Ok(text(message)??)).collect()
 }
 
-async fn send(client: &mut Client, number: &str, payload: &[u8]) -> anyhow::Result<(u8, i64)> {
-    let seq = client.send("g", 2, number, payload).await?;
-    let ack = client.ack(seq).await?;
+async fn send(client: &mut Client, client_msg_no: &str, payload: &[u8]) -> anyhow::Result<(u8, i64)> {
+    let seq = client.send("g", 2, client_msg_no, payload).await?;
+    let ack = client.wait_ack(seq).await?;
     Ok((ack.reason.0, ack.message_id))
 }
 
 /// Sends until there is a decision. A busy machine may answer "try again" after a timeout.
-async fn outcome(client: &mut Client, number: &str, payload: &[u8]) -> anyhow::Result<(u8, i64)> {
+async fn send_until_decided(client: &mut Client, client_msg_no: &str, payload: &[u8]) -> anyhow::Result<(u8, i64)> {
     loop {
-        match send(client, number, payload).await? {
+        match send(client, client_msg_no, payload).await? {
             (TRY_AGAIN, _) => {}
             outcome => return Ok(outcome),
         }
@@ -46,125 +46,125 @@ async fn outcome(client: &mut Client, number: &str, payload: &[u8]) -> anyhow::R
 }
 
 #[tokio::test]
-async fn the_backend_refuses_and_changes_messages() -> anyhow::Result<()> {
+async fn hook_refuses_and_rewrites_messages() -> anyhow::Result<()> {
     let moderator = Moderator::start()?;
-    let node = Node::start(&options(&moderator, "    channelTypes: [2]\n    timeout: 3s\n    onTimeout: refuse")).await?;
+    let node = Node::start(&hook_options(&moderator, "    channelTypes: [2]\n    timeout: 3s\n    onTimeout: refuse")).await?;
     let api = node.api().await?;
-    api.group("g", &["ann", "ben"]).await?;
+    api.create_group("g", &["ann", "ben"]).await?;
     let mut ann = Client::connect(node.tcp().await?, &Login::new("ann")).await?;
     let mut ben = Client::connect(node.tcp().await?, &Login::new("ben")).await?;
-    assert_eq!(outcome(&mut ann, "n1", b"hi").await?.0, SUCCESS);
-    assert_eq!(outcome(&mut ann, "n2", b"bad").await?.0, NOT_ALLOWED);
-    let (reason, id) = outcome(&mut ann, "n3", b"damn").await?;
+    assert_eq!(send_until_decided(&mut ann, "n1", b"hi").await?.0, SUCCESS);
+    assert_eq!(send_until_decided(&mut ann, "n2", b"bad").await?.0, NOT_ALLOWED);
+    let (reason, id) = send_until_decided(&mut ann, "n3", b"damn").await?;
     assert_eq!(reason, SUCCESS);
-    let asked = moderator.asked("n3");
+    let request_count = moderator.request_count("n3");
     // The client did not get the answer and sends the message again.
-    assert_eq!(outcome(&mut ann, "n3", b"damn").await?, (SUCCESS, id));
-    assert_eq!(moderator.asked("n3"), asked);
-    let got = [ben.message().await?, ben.message().await?].map(|message| message.payload);
-    assert_eq!(got, [b"hi".to_vec(), b"****".to_vec()]);
+    assert_eq!(send_until_decided(&mut ann, "n3", b"damn").await?, (SUCCESS, id));
+    assert_eq!(moderator.request_count("n3"), request_count);
+    let received = [ben.next_message().await?, ben.next_message().await?].map(|message| message.payload);
+    assert_eq!(received, [b"hi".to_vec(), b"****".to_vec()]);
     // Messages of the backend itself, and messages in channels for which the hook is off.
     for payload in ["bad", "good"] {
         let message = json!({"channel_id": "g", "channel_type": 2, "from_uid": "ben", "payload": STANDARD.encode(payload)});
-        api.must("/message/send", &message).await?;
+        api.post_ok("/message/send", &message).await?;
     }
     let seq = ann.send("ben", 1, "n4", b"bad").await?;
-    assert_eq!((ann.ack(seq).await?.reason.0, moderator.asked("n4")), (SUCCESS, 0));
-    assert_eq!(texts(&node, "g").await?, ["hi", "****", "good"]);
+    assert_eq!((ann.wait_ack(seq).await?.reason.0, moderator.request_count("n4")), (SUCCESS, 0));
+    assert_eq!(history_texts(&node, "g").await?, ["hi", "****", "good"]);
     Ok(())
 }
 
 #[tokio::test]
-async fn a_hook_that_is_away_decides_as_configured() -> anyhow::Result<()> {
+async fn unavailable_hook_uses_configured_fallback() -> anyhow::Result<()> {
     let mut moderator = Moderator::start()?;
-    let node = Node::start(&options(&moderator, "    timeout: 200ms")).await?;
-    node.api().await?.group("g", &["ann"]).await?;
+    let node = Node::start(&hook_options(&moderator, "    timeout: 200ms")).await?;
+    node.api().await?.create_group("g", &["ann"]).await?;
     let mut ann = Client::connect(node.tcp().await?, &Login::new("ann")).await?;
-    moderator.hold(true);
+    moderator.set_hanging(true);
     assert_eq!(send(&mut ann, "n0", b"bad 0").await?.0, SUCCESS);
-    moderator.die();
+    moderator.stop();
     let mut n = 0;
-    let mut next = async || {
+    let mut send_next = async || {
         n += 1;
         anyhow::Ok(send(&mut ann, &format!("n{n}"), b"bad").await?.0)
     };
-    let given_up = async || {
-        assert_eq!(next().await?, SUCCESS);
+    let is_hook_down = async || {
+        assert_eq!(send_next().await?, SUCCESS);
         Ok((metric(&node, "wk_api_hook_away").await? == 1).then_some(()))
     };
-    wk_testkit::until("a hook that is given up", given_up).await?;
+    wk_testkit::wait_until("a hook that is given up", is_hook_down).await?;
     let (requests, start) = (metric(&node, "wk_api_hook_seconds_count").await?, Instant::now());
     assert!(requests >= 20, "given up after {requests} requests");
     for _ in 0..20 {
-        assert_eq!(next().await?, SUCCESS);
+        assert_eq!(send_next().await?, SUCCESS);
     }
-    let tests = metric(&node, "wk_api_hook_seconds_count").await? - requests;
-    assert!(tests <= 1 + start.elapsed().as_secs() / 5, "it is tested every 5 s, not {tests} times in {:?}", start.elapsed());
-    moderator.hold(false);
-    moderator.live()?;
-    wk_testkit::until("a hook that is back", async || Ok((next().await? == NOT_ALLOWED).then_some(()))).await
+    let probes = metric(&node, "wk_api_hook_seconds_count").await? - requests;
+    assert!(probes <= 1 + start.elapsed().as_secs() / 5, "it is tested every 5 s, not {probes} times in {:?}", start.elapsed());
+    moderator.set_hanging(false);
+    moderator.listen()?;
+    wk_testkit::wait_until("a hook that is back", async || Ok((send_next().await? == NOT_ALLOWED).then_some(()))).await
 }
 
 /// Returns a metric of the api.
 async fn metric(node: &Node, name: &str) -> anyhow::Result<u64> {
     let manager = node.manager().await?;
-    let number = async || {
+    let read_value = async || {
         let (_, page) = manager.get("/metrics").await?;
         let line = page.lines().find(|line| line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' '])));
-        line.and_then(|line| line.rsplit(' ').next()).map(|number| Ok(number.parse()?)).transpose()
+        line.and_then(|line| line.rsplit(' ').next()).map(|read_value| Ok(read_value.parse()?)).transpose()
     };
-    wk_testkit::until(name, number).await
+    wk_testkit::wait_until(name, read_value).await
 }
 
 /// Sends `count` messages one after the other, each until there is a decision.
-async fn talk(mut client: Client, uid: &str, count: u32) -> anyhow::Result<()> {
+async fn send_many(mut client: Client, uid: &str, count: u32) -> anyhow::Result<()> {
     for n in 0..count {
         let (payload, expected) = match n % 5 {
             3 => (format!("bad {uid} {n}"), NOT_ALLOWED),
             _ => (format!("{uid} {n}"), SUCCESS),
         };
-        let (reason, _) = outcome(&mut client, &format!("{uid}-{n}"), payload.as_bytes()).await?;
+        let (reason, _) = send_until_decided(&mut client, &format!("{uid}-{n}"), payload.as_bytes()).await?;
         anyhow::ensure!(reason == expected, "{payload}: reason {reason}");
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn nothing_is_lost_doubled_or_let_through_whoever_dies() -> anyhow::Result<()> {
+async fn hook_verdicts_hold_exactly_once_despite_kills() -> anyhow::Result<()> {
     const USERS: [&str; 6] = ["ann", "ben", "cat", "dan", "eve", "fay"];
-    const EACH: u32 = 250;
+    const MESSAGES_PER_USER: u32 = 250;
     let mut moderator = Moderator::start()?;
-    let node = Node::start(&options(&moderator, "    onTimeout: refuse")).await?;
-    node.api().await?.group("g", &USERS).await?;
-    let mut talks = Vec::new();
+    let node = Node::start(&hook_options(&moderator, "    onTimeout: refuse")).await?;
+    node.api().await?.create_group("g", &USERS).await?;
+    let mut senders = Vec::new();
     for uid in USERS {
         let client = Client::connect(node.tcp().await?, &Login::new(uid)).await?;
-        talks.push(tokio::spawn(talk(client, uid, EACH)));
+        senders.push(tokio::spawn(send_many(client, uid, MESSAGES_PER_USER)));
     }
-    let count = moderator.count();
-    let reaches = async |messages: usize| {
-        let reached = timeout(PATIENCE, count.clone().wait_for(|count| *count >= messages)).await.map(drop);
-        reached.with_context(|| format!("not asked about {messages} messages\n{}", node.story()))
+    let count = moderator.message_count();
+    let wait_count = async |messages: usize| {
+        let reached = timeout(TEST_TIMEOUT, count.clone().wait_for(|count| *count >= messages)).await.map(drop);
+        reached.with_context(|| format!("not asked about {messages} messages\n{}", node.log_tail()))
     };
-    reaches(100).await?;
+    wait_count(100).await?;
     node.kill_and_wait("worker.channel@0").await?;
-    reaches(300).await?;
+    wait_count(300).await?;
     node.kill_and_wait("api@0").await?;
-    reaches(500).await?;
-    moderator.die();
+    wait_count(500).await?;
+    moderator.stop();
     tokio::time::sleep(Duration::from_millis(300)).await;
-    moderator.live()?;
-    reaches(700).await?;
+    moderator.listen()?;
+    wait_count(700).await?;
     node.kill_and_wait("api@0").await?;
     node.kill_and_wait("worker.channel@0").await?;
-    for talk in talks {
-        talk.await?.map_err(|err| err.context(node.story()))?;
+    for sender in senders {
+        sender.await?.map_err(|err| err.context(node.log_tail()))?;
     }
-    let texts = texts(&node, "g").await?;
+    let texts = history_texts(&node, "g").await?;
     for uid in USERS {
-        let own: Vec<&String> = texts.iter().filter(|text| text.starts_with(uid)).collect();
-        let expected: Vec<String> = (0..EACH).filter(|n| n % 5 != 3).map(|n| format!("{uid} {n}")).collect();
-        assert_eq!(own, expected.iter().collect::<Vec<_>>());
+        let user_texts: Vec<&String> = texts.iter().filter(|text| text.starts_with(uid)).collect();
+        let expected: Vec<String> = (0..MESSAGES_PER_USER).filter(|n| n % 5 != 3).map(|n| format!("{uid} {n}")).collect();
+        assert_eq!(user_texts, expected.iter().collect::<Vec<_>>());
     }
     assert_eq!(texts.iter().filter(|text| text.starts_with("bad")).count(), 0);
     Ok(())

@@ -5,48 +5,48 @@ use wk_testkit::node::{Node, Options};
 use wk_types::Reason;
 
 #[tokio::test]
-async fn a_flood_is_answered_with_the_reason_for_it() -> anyhow::Result<()> {
-    let node = Node::start(&Options { extra: "limits: {messagesPerSecond: 1}".into() }).await?;
+async fn flooding_user_is_rate_limited_and_others_are_not() -> anyhow::Result<()> {
+    let node = Node::start(&Options { extra_yaml: "limits: {messagesPerSecond: 1}".into() }).await?;
     let tcp = node.tcp().await?;
     // Two devices of one user.
     let mut devices = [Client::connect(tcp, &Login::new("ann")).await?, {
         Client::connect(tcp, &Login { device_id: "other".into(), device_flag: 2, ..Login::new("ann") }).await?
     }];
-    let (mut reasons, began) = (Vec::new(), std::time::Instant::now());
+    let (mut reasons, started_at) = (Vec::new(), std::time::Instant::now());
     for n in 0..60_usize {
         let device = &mut devices[n % 2];
         let sent = device.send("ben", 1, &format!("n{n}"), b"{}").await?;
-        reasons.push(device.ack(sent).await?.reason);
+        reasons.push(device.wait_ack(sent).await?.reason);
     }
     let refused = reasons.iter().filter(|reason| **reason == Reason::RATE_LIMIT).count();
     // A burst of 20, and one for each second that this took.
-    let allowed = 20..=21 + usize::try_from(began.elapsed().as_secs())?;
+    let allowed = 20..=21 + usize::try_from(started_at.elapsed().as_secs())?;
     assert!(allowed.contains(&(reasons.len() - refused)) && reasons[..20].iter().all(|reason| reason.is_success()), "{reasons:?}");
     let mut ben = Client::connect(tcp, &Login::new("ben")).await?;
     for n in 0..10 {
         let sent = ben.send("ann", 1, &format!("b{n}"), b"{}").await?;
-        assert!(ben.ack(sent).await?.reason.is_success());
+        assert!(ben.wait_ack(sent).await?.reason.is_success());
     }
     Ok(())
 }
 
 /// The smallest allowed `filesMax` is enough for a node in use.
 #[tokio::test]
-async fn a_node_serves_with_the_fewest_files_that_the_configuration_takes() -> anyhow::Result<()> {
+async fn node_serves_with_minimum_files_max() -> anyhow::Result<()> {
     let daemons = ["CLUSTER", "GATEWAY", "API", "WORKER_USER", "WORKER_CHANNEL", "WORKER_PUSH", "PLUGIN_HOST"];
-    let names = daemons.map(|daemon| format!("WK_SUPERVISOR_DAEMONS_{daemon}_FILESMAX"));
-    let node = Node::start_with_env(&Options::default(), &names.each_ref().map(|name| (name.as_str(), "64"))).await?;
+    let env_names = daemons.map(|daemon| format!("WK_SUPERVISOR_DAEMONS_{daemon}_FILESMAX"));
+    let node = Node::start_with_env(&Options::default(), &env_names.each_ref().map(|name| (name.as_str(), "64"))).await?;
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", node.instance("gateway@0").await?.pid))?;
-    let held = limits.lines().find(|line| line.starts_with("Max open files")).and_then(|line| line.split_whitespace().nth(3));
-    assert_eq!(held, Some("64"), "{limits}");
+    let soft_limit = limits.lines().find(|line| line.starts_with("Max open files")).and_then(|line| line.split_whitespace().nth(3));
+    assert_eq!(soft_limit, Some("64"), "{limits}");
 
-    node.api().await?.group("g", &["ann", "ben"]).await?;
+    node.api().await?.create_group("g", &["ann", "ben"]).await?;
     let tcp = node.tcp().await?;
     let (mut ann, mut ben) = (Client::connect(tcp, &Login::new("ann")).await?, Client::connect(tcp, &Login::new("ben")).await?);
     for n in 0..20 {
         let sent = ann.send("g", 2, &format!("n{n}"), b"hi").await?;
-        assert!(ann.ack(sent).await?.reason.is_success(), "{}", node.story());
-        assert_eq!(ben.message().await?.payload, b"hi");
+        assert!(ann.wait_ack(sent).await?.reason.is_success(), "{}", node.log_tail());
+        assert_eq!(ben.next_message().await?.payload, b"hi");
     }
     assert_eq!(node.api().await?.history("ben", "g", 2).await?.len(), 20);
     Ok(())

@@ -2,42 +2,42 @@
 //! `WK_BIN_DIR`.
 //!
 //! `scripts/test` finds the tests that need other programs by their names, and runs them as separate parts: functions that begin with
-//! `sdk_` and the module `samples` (Python, Node.js, curl), the module `plugins` (Go), and the module `prometheus`.
+//! `sdk_` and the module `doc_examples` (Python, Node.js, curl), the module `plugins` (Go), and the module `prometheus`.
 
-mod adopt;
 mod alerts;
 mod backup;
 mod bad_input;
 mod chat;
-mod clients;
+mod chat_load;
+mod client_api;
+mod cluster;
+mod conversation_members;
 mod conversations;
 mod crash;
-mod description;
+mod datasource;
+mod doc_examples;
 mod edits;
-mod endpoints;
-mod exchange;
 mod hooks;
+mod http_send;
 mod import;
 mod limits;
 mod load;
-mod members;
-mod native;
-mod nodes;
-mod numbers;
-mod phone;
+mod message_ids;
+mod mobile_sync;
+mod openapi;
+mod pipeline_settings;
 mod plugins;
-mod posts;
 mod prometheus;
+mod reexec;
+mod retention;
+mod roll_connections;
 mod roll_worker;
-mod rolls;
-mod samples;
 mod scale;
-mod source;
-mod space;
 mod start;
 mod stop;
 mod subscriptions;
-mod talk;
+mod supervisor_restart;
+mod systemd;
 mod tls;
 mod webhook;
-mod windows;
+mod webhook_endpoints;

@@ -12,81 +12,81 @@ use wk_proto::supervisor::v1::supervisor_client::SupervisorClient;
 use wk_proto::supervisor::v1::{Snapshot, StatusRequest};
 use wk_testkit::node::{Node, Options, bin_dir};
 
-use crate::talk::{Load, POOLS, judge};
+use crate::chat_load::{ChatLoad, POOLS, check_delivery};
 
 const BINARIES: [&str; 5] = ["wk-cluster", "wk-gateway", "wk-api", "wk-worker", "wk-plugin-host"];
-const BAD: &str = "#!/bin/sh\nexit 3\n";
+const FAILING_SCRIPT: &str = "#!/bin/sh\nexit 3\n";
 
-fn two_each() -> Options {
-    Options { extra: "workers:\n  user: 2\n  channel: 2\n  push: 2".into() }
+fn two_workers_per_pool() -> Options {
+    Options { extra_yaml: "workers:\n  user: 2\n  channel: 2\n  push: 2".into() }
 }
 
 /// Returns the generation of each worker.
-fn workers(snapshot: &Snapshot) -> BTreeMap<String, u64> {
+fn worker_generations(snapshot: &Snapshot) -> BTreeMap<String, u64> {
     snapshot.instances.iter().filter(|i| i.name.starts_with("worker.")).map(|i| (i.name.clone(), i.generation)).collect()
 }
 
 /// Returns the number of ready slots in the pool with the fewest.
-fn fewest(snapshot: &Snapshot) -> usize {
+fn min_ready_slots(snapshot: &Snapshot) -> usize {
     let ready = |pool: &str| snapshot.instances.iter().filter(|i| i.name.starts_with(pool) && i.state() == State::Ready).count();
     POOLS.map(ready).into_iter().min().unwrap_or(0)
 }
 
 /// Runs `work`, and returns the smallest number of ready slots in a pool during it.
-async fn watched<T>(node: &Node, work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<(T, usize)> {
-    let channel = wk_rpc::dial(node.runtime().join("control.sock")).await?;
+async fn track_min_ready<T>(node: &Node, work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<(T, usize)> {
+    let channel = wk_rpc::dial(node.runtime_dir().join("control.sock")).await?;
     let mut snapshots = SupervisorClient::new(channel).watch_status(StatusRequest::default()).await?.into_inner();
     let (mut lowest, mut work) = (usize::MAX, std::pin::pin!(work));
     loop {
         tokio::select! {
-            done = &mut work => return Ok((done?, lowest)),
-            snapshot = snapshots.message() => lowest = lowest.min(fewest(&snapshot?.context("the supervisor ended")?)),
+            result = &mut work => return Ok((result?, lowest)),
+            snapshot = snapshots.message() => lowest = lowest.min(min_ready_slots(&snapshot?.context("the supervisor ended")?)),
         }
     }
 }
 
 #[tokio::test]
-async fn every_worker_is_replaced_and_no_client_notices() -> anyhow::Result<()> {
-    let node = Node::start(&two_each()).await?;
-    let mut load = Load::start(&node).await?;
+async fn roll_replaces_every_worker_without_client_impact() -> anyhow::Result<()> {
+    let node = Node::start(&two_workers_per_pool()).await?;
+    let mut load = ChatLoad::start(&node).await?;
     let run = async {
-        load.flow(200).await?;
-        for (surge, left) in [(&[][..], 1), (&["--surge", "1"][..], 2)] {
-            let before = workers(&node.status().await?);
+        load.wait_acks(200).await?;
+        for (surge, expected_min) in [(&[][..], 1), (&["--surge", "1"][..], 2)] {
+            let before = worker_generations(&node.status().await?);
             let args = [&["roll", "worker", "--min-ready", "300ms"][..], surge].concat();
-            let (text, lowest) = watched(&node, node.must_wkctl(&args)).await?;
+            let (text, lowest) = track_min_ready(&node, node.wkctl_ok(&args)).await?;
             ensure!(text.contains("rolled 6"), "{text}");
             // The watcher may miss some states, so the real number can be lower.
-            ensure!(lowest >= left, "{lowest} slots were left during {args:?}\n{text}");
+            ensure!(lowest >= expected_min, "{lowest} slots were left during {args:?}\n{text}");
             let expected: BTreeMap<String, u64> = before.into_iter().map(|(name, generation)| (name, generation + 1)).collect();
-            node.wait_status(&format!("rolled once: {expected:?}"), |s| workers(s) == expected).await?;
-            load.flow(200).await.with_context(|| format!("after {args:?}"))?;
+            node.wait_status(&format!("rolled once: {expected:?}"), |s| worker_generations(s) == expected).await?;
+            load.wait_acks(200).await.with_context(|| format!("after {args:?}"))?;
         }
-        judge(&load.finish().await?, true)
+        check_delivery(&load.finish().await?, true)
     };
-    run.await.map_err(|e: anyhow::Error| e.context(node.story()))
+    run.await.map_err(|e: anyhow::Error| e.context(node.log_tail()))
 }
 
 /// Replaces a program, like a package manager does.
-fn install(dir: &Path, name: &str, put: impl FnOnce(&Path) -> std::io::Result<()>) -> anyhow::Result<()> {
+fn install(dir: &Path, name: &str, write: impl FnOnce(&Path) -> std::io::Result<()>) -> anyhow::Result<()> {
     let (new, path) = (dir.join("new"), dir.join(name));
-    put(&new)?;
+    write(&new)?;
     Ok(std::fs::rename(new, path)?)
 }
 
 /// Starts a node with its programs in a separate folder.
-async fn own_programs(options: &Options) -> anyhow::Result<(Node, tempfile::TempDir)> {
-    let (dir, real) = (tempfile::tempdir()?, bin_dir()?);
+async fn start_with_own_bin_dir(options: &Options) -> anyhow::Result<(Node, tempfile::TempDir)> {
+    let (dir, real_path) = (tempfile::tempdir()?, bin_dir()?);
     for name in BINARIES {
-        symlink(real.join(name), dir.path().join(name))?;
+        symlink(real_path.join(name), dir.path().join(name))?;
     }
     Ok((Node::start_with_env(options, &[("WK_BIN_DIR", &dir.path().to_string_lossy())]).await?, dir))
 }
 
 /// A downgrade to release 0.1 is refused, because that release cannot read data of a newer feature level.
 #[tokio::test]
-async fn nothing_is_ended_for_a_program_that_cannot_read_the_data() -> anyhow::Result<()> {
-    let (node, dir) = own_programs(&Options::default()).await?;
+async fn incompatible_downgrade_is_refused_before_any_stop() -> anyhow::Result<()> {
+    let (node, dir) = start_with_own_bin_dir(&Options::default()).await?;
     let before = node.status().await?;
     install(dir.path(), "wk-cluster", |new| {
         std::fs::write(new, "#!/bin/sh\n[ \"$1\" = --version ] && echo wk-cluster 0.1.0 || exit 64\n")?;
@@ -94,52 +94,53 @@ async fn nothing_is_ended_for_a_program_that_cannot_read_the_data() -> anyhow::R
     })?;
     for args in [&["roll"][..], &["roll", "--dry-run"], &["roll", "cluster"], &["restart", "cluster"], &["reexec"]] {
         let output = node.wkctl(args).await?;
-        let err = String::from_utf8_lossy(&output.stderr).into_owned();
-        ensure!(output.status.code() == Some(64) && err.contains("it knows features up to 3, and the data use"), "{args:?}: {output:?}");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        ensure!(output.status.code() == Some(64) && stderr.contains("it knows features up to 3, and the data use"), "{args:?}: {output:?}");
     }
-    let alike = |s: &Snapshot| s.instances.iter().map(|i| (i.name.clone(), i.pid)).collect::<Vec<_>>();
-    ensure!(alike(&before) == alike(&node.status().await?), "{}", node.story());
+    let instance_pids = |s: &Snapshot| s.instances.iter().map(|i| (i.name.clone(), i.pid)).collect::<Vec<_>>();
+    ensure!(instance_pids(&before) == instance_pids(&node.status().await?), "{}", node.log_tail());
     // Other daemons can still be rolled. So can the cluster daemon, after the old program is back.
-    node.must_wkctl(&["roll", "api", "--min-ready", "10ms"]).await?;
-    let real = bin_dir()?.join("wk-cluster");
-    install(dir.path(), "wk-cluster", |new| std::fs::copy(real, new).map(drop))?;
-    node.must_wkctl(&["roll", "cluster", "--min-ready", "10ms"]).await.map(drop)
+    node.wkctl_ok(&["roll", "api", "--min-ready", "10ms"]).await?;
+    let real_path = bin_dir()?.join("wk-cluster");
+    install(dir.path(), "wk-cluster", |new| std::fs::copy(real_path, new).map(drop))?;
+    node.wkctl_ok(&["roll", "cluster", "--min-ready", "10ms"]).await.map(drop)
 }
 
 #[tokio::test]
-async fn the_first_bad_worker_ends_the_roll_and_messages_go_on() -> anyhow::Result<()> {
-    let (node, dir) = own_programs(&two_each()).await?;
-    let programs = bin_dir()?;
-    let mut load = Load::start(&node).await?;
+async fn roll_aborts_at_first_failed_worker_and_can_resume() -> anyhow::Result<()> {
+    let (node, dir) = start_with_own_bin_dir(&two_workers_per_pool()).await?;
+    let real_bin_dir = bin_dir()?;
+    let mut load = ChatLoad::start(&node).await?;
     let run = async {
-        load.flow(200).await?;
-        let before = workers(&node.status().await?);
+        load.wait_acks(200).await?;
+        let before = worker_generations(&node.status().await?);
         install(dir.path(), "wk-worker", |new| {
-            std::fs::write(new, BAD)?;
+            std::fs::write(new, FAILING_SCRIPT)?;
             std::fs::set_permissions(new, std::fs::Permissions::from_mode(0o755))
         })?;
         // With an additional slot, the bad version is found before any worker is replaced.
         let output = node.wkctl(&["roll", "worker", "--surge", "1", "--min-ready", "300ms"]).await?;
-        let err = String::from_utf8_lossy(&output.stderr).into_owned();
-        ensure!(output.status.code() == Some(8) && err.contains("worker.user@2 failed: exit 3"), "{output:?}");
-        node.wait_status("without the added one", |s| workers(s) == before).await?;
-        load.flow(200).await?;
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        ensure!(output.status.code() == Some(8) && stderr.contains("worker.user@2 failed: exit 3"), "{output:?}");
+        node.wait_status("without the added one", |s| worker_generations(s) == before).await?;
+        load.wait_acks(200).await?;
         // Without an additional slot, only the first worker is down.
         let output = node.wkctl(&["roll", "worker", "--min-ready", "300ms"]).await?;
-        let err = String::from_utf8_lossy(&output.stderr).into_owned();
-        ensure!(output.status.code() == Some(8) && err.contains("worker.user@0 failed: exit 3"), "{output:?}");
-        install(dir.path(), "wk-worker", |new| symlink(programs.join("wk-worker"), new))?;
-        let others = |s: &Snapshot| workers(s).into_iter().filter(|(name, _)| name != "worker.user@0").collect::<BTreeMap<_, _>>();
-        let kept: BTreeMap<String, u64> =
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        ensure!(output.status.code() == Some(8) && stderr.contains("worker.user@0 failed: exit 3"), "{output:?}");
+        install(dir.path(), "wk-worker", |new| symlink(real_bin_dir.join("wk-worker"), new))?;
+        let others =
+            |s: &Snapshot| worker_generations(s).into_iter().filter(|(name, _)| name != "worker.user@0").collect::<BTreeMap<_, _>>();
+        let expected: BTreeMap<String, u64> =
             before.iter().filter(|(name, _)| *name != "worker.user@0").map(|(n, g)| (n.clone(), *g)).collect();
-        ensure!(others(&node.status().await?) == kept, "the others stayed: {:?}", workers(&node.status().await?));
+        ensure!(others(&node.status().await?) == expected, "the others stayed: {:?}", worker_generations(&node.status().await?));
         // The error message contains the command that resumes the roll.
-        let command = err.split("to go on: wkctl ").nth(1).context("no command to go on")?;
+        let command = stderr.split("to go on: wkctl ").nth(1).context("no command to go on")?;
         let args: Vec<&str> = command.split_whitespace().chain(["--min-ready", "300ms"]).collect();
-        let text = node.must_wkctl(&args).await?;
+        let text = node.wkctl_ok(&args).await?;
         ensure!(text.contains("rolled 6"), "{text}");
-        load.flow(200).await?;
-        judge(&load.finish().await?, true)
+        load.wait_acks(200).await?;
+        check_delivery(&load.finish().await?, true)
     };
-    run.await.map_err(|e: anyhow::Error| e.context(node.story()))
+    run.await.map_err(|e: anyhow::Error| e.context(node.log_tail()))
 }

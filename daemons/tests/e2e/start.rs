@@ -3,39 +3,39 @@
 use wk_testkit::node::{Node, Options};
 
 #[tokio::test]
-async fn an_invalid_cluster_address_is_one_clear_error() -> anyhow::Result<()> {
-    let extra = "cluster:\n  addr: \"invalid-address\"\n  nodeId: 1001".to_owned();
-    let mut node = Node::spawn(&Options { extra })?;
+async fn invalid_cluster_addr_gives_one_clear_error() -> anyhow::Result<()> {
+    let extra_yaml = "cluster:\n  addr: \"invalid-address\"\n  nodeId: 1001".to_owned();
+    let mut node = Node::spawn(&Options { extra_yaml })?;
     let code = node.wait_exit().await?;
     assert!(code.is_some_and(|c| c != 0), "exit {code:?}");
-    let story = node.story();
-    let naming: Vec<&str> = story.lines().filter(|l| l.contains("cluster.addr")).collect();
-    assert_eq!(naming.len(), 1, "one line names the key:\n{story}");
-    assert!(naming[0].contains("invalid-address") && naming[0].contains("cluster"), "{naming:?}");
-    assert_eq!(node.leftovers()?, Vec::<u32>::new());
+    let log_tail = node.log_tail();
+    let matching_lines: Vec<&str> = log_tail.lines().filter(|l| l.contains("cluster.addr")).collect();
+    assert_eq!(matching_lines.len(), 1, "one line names the key:\n{log_tail}");
+    assert!(matching_lines[0].contains("invalid-address") && matching_lines[0].contains("cluster"), "{matching_lines:?}");
+    assert_eq!(node.running_pids()?, Vec::<u32>::new());
     Ok(())
 }
 
 #[tokio::test]
-async fn a_start_prints_every_component_and_the_addresses() -> anyhow::Result<()> {
+async fn start_reports_all_components_health_and_metrics() -> anyhow::Result<()> {
     let node = Node::start(&Options::default()).await?;
     // The supervisor prints in parallel, so the output may come shortly after the node is ready.
-    wk_testkit::until("the components in the output", async || {
+    wk_testkit::wait_until("the components in the output", async || {
         let printed = std::fs::read_to_string(node.dir().join("supervisor.out"))?;
         let components = ["cluster", "gateway", "api", "worker.user", "worker.channel", "worker.push"];
         Ok(components.iter().all(|component| printed.contains(component)).then_some(()))
     })
     .await
-    .map_err(|e| e.context(node.story()))?;
-    let status = node.must_wkctl(&["status"]).await?;
+    .map_err(|e| e.context(node.log_tail()))?;
+    let status = node.wkctl_ok(&["status"]).await?;
     assert!(status.contains("ready"), "{status}");
-    let json: serde_json::Value = serde_json::from_str(&node.must_wkctl(&["status", "-o", "json"]).await?)?;
+    let json: serde_json::Value = serde_json::from_str(&node.wkctl_ok(&["status", "-o", "json"]).await?)?;
     assert!(json["instances"].as_array().is_some_and(|i| i.len() >= 6), "{json}");
     let (code, _) = node.api().await?.get("/health").await?;
     assert_eq!(code, 200);
     let manager = node.manager().await?;
     // The metrics leave out a daemon that answers too slowly.
-    wk_testkit::until("the metrics of all daemons", async || {
+    wk_testkit::wait_until("the metrics of all daemons", async || {
         let (code, text) = manager.get("/metrics").await?;
         assert_eq!(code, 200);
         Ok(["app_conn_count_total", "wk_cluster_", "wk_worker_"].iter().all(|name| text.contains(name)).then_some(()))
@@ -44,11 +44,11 @@ async fn a_start_prints_every_component_and_the_addresses() -> anyhow::Result<()
 }
 
 #[tokio::test]
-async fn a_thousand_slot_groups_start_and_work() -> anyhow::Result<()> {
-    let extra = "cluster:\n  nodeId: 1001\n  addr: tcp://127.0.0.1:0\n  slotGroupCount: 1024".to_owned();
-    let node = Node::start(&Options { extra }).await?;
+async fn node_works_with_1024_slot_groups() -> anyhow::Result<()> {
+    let extra_yaml = "cluster:\n  nodeId: 1001\n  addr: tcp://127.0.0.1:0\n  slotGroupCount: 1024".to_owned();
+    let node = Node::start(&Options { extra_yaml }).await?;
     let load = crate::load::Load::start(node.tcp().await?, 4);
-    load.reach(100).await?;
+    load.wait_acked(100).await?;
     let acked = load.finish().await?;
-    crate::load::check(&node.api().await?, 4, &acked).await
+    crate::load::check_history(&node.api().await?, 4, &acked).await
 }

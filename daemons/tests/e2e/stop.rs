@@ -2,25 +2,27 @@
 
 use wk_testkit::node::{Node, Options};
 
-use crate::load::{Load, check};
+use crate::load::{Load, check_history};
 
 const PAIRS: usize = 8;
 
 #[tokio::test]
-async fn a_stop_under_load_loses_nothing() -> anyhow::Result<()> {
+async fn stop_under_load_loses_nothing() -> anyhow::Result<()> {
     let mut node = Node::start(&Options::default()).await?;
     let load = Load::start(node.tcp().await?, PAIRS);
-    load.reach(200).await?;
-    let table = node.must_wkctl(&["stop"]).await?;
+    load.wait_acked(200).await?;
+    let stop_output = node.wkctl_ok(&["stop"]).await?;
     let acked = load.finish().await?;
-    assert!(table.contains(" · lost 0 · "), "{table}");
-    node.wait_overall("down").await?;
-    let started = node.must_wkctl(&["start"]).await?;
-    node.wait_overall("ready").await?;
-    check(&node.api().await?, PAIRS, &acked).await.map_err(|e| e.context(format!("{table}{started}{}", node.story())))?;
+    assert!(stop_output.contains(" · lost 0 · "), "{stop_output}");
+    node.wait_state("down").await?;
+    let start_output = node.wkctl_ok(&["start"]).await?;
+    node.wait_state("ready").await?;
+    check_history(&node.api().await?, PAIRS, &acked)
+        .await
+        .map_err(|e| e.context(format!("{stop_output}{start_output}{}", node.log_tail())))?;
     assert!(acked.len() >= 200);
 
-    assert_eq!(node.stop().await?, Some(0), "{}", node.story());
-    assert_eq!(node.leftovers()?, Vec::<u32>::new());
+    assert_eq!(node.stop().await?, Some(0), "{}", node.log_tail());
+    assert_eq!(node.running_pids()?, Vec::<u32>::new());
     Ok(())
 }

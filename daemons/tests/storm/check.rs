@@ -4,90 +4,90 @@ use std::collections::{HashMap, HashSet};
 use std::fmt;
 
 use crate::plan::Plan;
-use crate::record::{Entry, Key, Notified, Sent, Source};
+use crate::records::{LogEntry, MessageKey, SentMessage, SourceRecord, WebhookRecord};
 
 #[cfg(test)]
 mod tests;
 
 /// All records of a run.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Evidence<'a> {
+pub(crate) struct RunRecords<'a> {
     pub plan: &'a Plan,
     /// By source number.
-    pub sources: &'a [Source],
+    pub sources: &'a [SourceRecord],
     /// Log of each channel, by channel number. The entries are sorted by sequence.
-    pub logs: &'a [Vec<Entry>],
-    pub sink: &'a [Notified],
+    pub logs: &'a [Vec<LogEntry>],
+    pub webhooks: &'a [WebhookRecord],
 }
 
 /// A broken guarantee.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Violation {
     /// A connection ended too early.
-    Ended { source: usize, why: String },
+    ConnectionEnded { source: usize, reason: String },
     /// A send got no answer.
-    Unanswered(Key),
+    NoResponse(MessageKey),
     /// A send got more than one answer, or there was an answer without a send.
-    AnsweredTwice { source: usize, times: u64 },
+    DuplicateResponse { source: usize, count: u64 },
     /// A refusal that no fault explains.
-    Refused { key: Key, reason: u8 },
+    Refused { key: MessageKey, reason: u8 },
     /// Acknowledged, but not in the log.
-    Lost { key: Key, channel: usize, id: i64, seq: u64 },
+    Lost { key: MessageKey, channel: usize, id: i64, seq: u64 },
     /// Acknowledged with another id or sequence than the log has.
-    AckDiffers { key: Key, acked: (i64, u64), logged: (i64, u64) },
+    AckMismatch { key: MessageKey, acked: (i64, u64), logged: (i64, u64) },
     /// A sequence in the log is not the next one: a gap or a duplicate.
-    Sequence { channel: usize, expected: u64, found: u64 },
+    SequenceBreak { channel: usize, expected: u64, found: u64 },
     /// The log has the same message twice.
-    StoredTwice { key: Key, channel: usize },
+    StoredTwice { key: MessageKey, channel: usize },
     /// Two messages have one id.
-    SharedId { id: i64 },
+    DuplicateId { id: i64 },
     /// The log has a message that no source sent to this channel.
-    Stranger { channel: usize, seq: u64 },
+    UnknownMessage { channel: usize, seq: u64 },
     /// A later message of a source is before an earlier one.
-    SenderOrder { channel: usize, earlier: Key, later: Key },
+    SenderOrder { channel: usize, earlier: MessageKey, later: MessageKey },
     /// A stored message did not reach a connection that was open.
-    NotDelivered { key: Key, channel: usize, seq: u64, conn: usize, acked: bool },
+    NotDelivered { key: MessageKey, channel: usize, seq: u64, conn: usize, acked: bool },
     /// A connection received a message that differs from the log.
-    Phantom { conn: usize, id: i64, seq: u64 },
+    DeliveryMismatch { conn: usize, id: i64, seq: u64 },
     /// A connection received its own message.
-    Echoed { conn: usize, key: Key },
+    Echoed { conn: usize, key: MessageKey },
     /// A first delivery came after that of a later message of the channel.
     DeliveryOrder { conn: usize, channel: usize, seq: u64, after: u64 },
     /// A stored message did not reach the sink.
-    NotNotified { key: Key, channel: usize, seq: u64, acked: bool },
+    WebhookMissing { key: MessageKey, channel: usize, seq: u64, acked: bool },
     /// The sink got a message that differs from the log.
-    NotifiedPhantom { id: i64, seq: u64 },
+    WebhookMismatch { id: i64, seq: u64 },
     /// An answer about conversations or commands is wrong.
-    Conversations { why: String },
+    ConversationMismatch { reason: String },
 }
 
 impl Violation {
     /// Whether the violation may disappear, because the message may still be on its way.
-    pub(crate) fn pending(&self) -> bool {
-        matches!(self, Self::NotDelivered { .. } | Self::NotNotified { .. } | Self::Unanswered(_))
+    pub(crate) fn may_resolve(&self) -> bool {
+        matches!(self, Self::NotDelivered { .. } | Self::WebhookMissing { .. } | Self::NoResponse(_))
     }
 
     /// Name of the kind, for counting.
     pub(crate) fn kind(&self) -> &'static str {
         match self {
-            Self::Ended { .. } => "connection ended",
-            Self::Unanswered(_) => "unanswered",
-            Self::AnsweredTwice { .. } => "answered twice",
+            Self::ConnectionEnded { .. } => "connection ended",
+            Self::NoResponse(_) => "unanswered",
+            Self::DuplicateResponse { .. } => "answered twice",
             Self::Refused { .. } => "refused",
             Self::Lost { .. } => "acknowledged but lost",
-            Self::AckDiffers { .. } => "acknowledgement differs from the log",
-            Self::Sequence { .. } => "gap or duplicate in sequence",
+            Self::AckMismatch { .. } => "acknowledgement differs from the log",
+            Self::SequenceBreak { .. } => "gap or duplicate in sequence",
             Self::StoredTwice { .. } => "stored twice",
-            Self::SharedId { .. } => "one id for two messages",
-            Self::Stranger { .. } => "stranger in the log",
+            Self::DuplicateId { .. } => "one id for two messages",
+            Self::UnknownMessage { .. } => "stranger in the log",
             Self::SenderOrder { .. } => "order of a sender",
             Self::NotDelivered { .. } => "not delivered",
-            Self::Phantom { .. } => "delivery differs from the log",
+            Self::DeliveryMismatch { .. } => "delivery differs from the log",
             Self::Echoed { .. } => "sent back to its sender",
             Self::DeliveryOrder { .. } => "order of deliveries",
-            Self::NotNotified { .. } => "not in the sink",
-            Self::NotifiedPhantom { .. } => "in the sink but differs from the log",
-            Self::Conversations { .. } => "conversations",
+            Self::WebhookMissing { .. } => "not in the sink",
+            Self::WebhookMismatch { .. } => "in the sink but differs from the log",
+            Self::ConversationMismatch { .. } => "conversations",
         }
     }
 }
@@ -109,7 +109,7 @@ pub(crate) struct Counts {
     /// First deliveries.
     pub delivered: u64,
     /// Deliveries beyond the first.
-    pub repeated: u64,
+    pub duplicates: u64,
     pub notified: u64,
 }
 
@@ -122,7 +122,7 @@ pub(crate) struct Findings {
 
 impl Findings {
     /// Number of violations of each kind.
-    pub(crate) fn kinds(&self) -> Vec<(&'static str, usize)> {
+    pub(crate) fn counts_by_kind(&self) -> Vec<(&'static str, usize)> {
         let mut kinds: Vec<(&'static str, usize)> = Vec::new();
         for violation in &self.violations {
             match kinds.iter_mut().find(|(kind, _)| *kind == violation.kind()) {
@@ -138,168 +138,168 @@ impl Findings {
 const SYSTEM_ERROR: u8 = 15;
 
 /// Checks all guarantees.
-pub(crate) fn check(evidence: &Evidence<'_>) -> Findings {
+pub(crate) fn check(records: &RunRecords<'_>) -> Findings {
     let mut findings = Findings::default();
-    let stored = check_logs(evidence, &mut findings);
-    check_answers(evidence, &stored, &mut findings);
-    check_deliveries(evidence, &stored, &mut findings);
-    check_sink(evidence, &stored, &mut findings);
+    let stored = check_logs(records, &mut findings);
+    check_responses(records, &stored, &mut findings);
+    check_deliveries(records, &stored, &mut findings);
+    check_webhooks(records, &stored, &mut findings);
     findings
 }
 
 /// Channel, id and sequence of each stored message.
-type Stored = HashMap<Key, (usize, i64, u64)>;
+type StoredIndex = HashMap<MessageKey, (usize, i64, u64)>;
 
-fn check_logs(evidence: &Evidence<'_>, findings: &mut Findings) -> Stored {
-    let mut stored = Stored::new();
+fn check_logs(records: &RunRecords<'_>, findings: &mut Findings) -> StoredIndex {
+    let mut stored = StoredIndex::new();
     let mut ids = HashSet::new();
-    for (channel, log) in evidence.logs.iter().enumerate() {
-        let mut last: HashMap<u16, Key> = HashMap::new();
-        for (at, entry) in log.iter().enumerate() {
+    for (channel, log) in records.logs.iter().enumerate() {
+        let mut last_by_source: HashMap<u16, MessageKey> = HashMap::new();
+        for (index, entry) in log.iter().enumerate() {
             findings.counts.stored += 1;
-            let expected = at as u64 + 1;
+            let expected = index as u64 + 1;
             if entry.seq != expected {
-                findings.violations.push(Violation::Sequence { channel, expected, found: entry.seq });
+                findings.violations.push(Violation::SequenceBreak { channel, expected, found: entry.seq });
             }
             if !ids.insert(entry.id) {
-                findings.violations.push(Violation::SharedId { id: entry.id });
+                findings.violations.push(Violation::DuplicateId { id: entry.id });
             }
-            let Some(key) = entry.key.filter(|&k| was_sent(evidence, k, channel, &entry.from)) else {
-                findings.violations.push(Violation::Stranger { channel, seq: entry.seq });
+            let Some(key) = entry.key.filter(|&k| was_sent(records, k, channel, &entry.from)) else {
+                findings.violations.push(Violation::UnknownMessage { channel, seq: entry.seq });
                 continue;
             };
             if stored.insert(key, (channel, entry.id, entry.seq)).is_some() {
                 findings.violations.push(Violation::StoredTwice { key, channel });
-            } else if let Some(&before) = last.get(&key.source).filter(|l| l.number > key.number) {
-                findings.violations.push(Violation::SenderOrder { channel, earlier: key, later: before });
+            } else if let Some(&previous) = last_by_source.get(&key.source).filter(|l| l.index > key.index) {
+                findings.violations.push(Violation::SenderOrder { channel, earlier: key, later: previous });
             }
-            last.insert(key.source, key);
+            last_by_source.insert(key.source, key);
         }
     }
     stored
 }
 
-fn was_sent(evidence: &Evidence<'_>, key: Key, channel: usize, from: &str) -> bool {
+fn was_sent(records: &RunRecords<'_>, key: MessageKey, channel: usize, from: &str) -> bool {
     let source = usize::from(key.source);
-    let sent = sent(evidence, key);
-    let from_fits = match evidence.plan.conns.get(source) {
-        Some(conn) => evidence.plan.users[conn.user] == from,
-        None => evidence.plan.users.iter().any(|u| u == from),
+    let sent = find_sent(records, key);
+    let sender_matches = match records.plan.conns.get(source) {
+        Some(conn) => records.plan.users[conn.user] == from,
+        None => records.plan.users.iter().any(|u| u == from),
     };
-    from_fits && sent.is_some_and(|s| s.channel == channel)
+    sender_matches && sent.is_some_and(|s| s.channel == channel)
 }
 
-fn check_answers(evidence: &Evidence<'_>, stored: &Stored, findings: &mut Findings) {
-    for (number, source) in evidence.sources.iter().enumerate() {
-        let excused = evidence.plan.conns.get(number).is_some_and(|c| c.stuck);
-        if let Some(why) = source.ended.clone().filter(|_| !excused) {
-            findings.violations.push(Violation::Ended { source: number, why });
+fn check_responses(records: &RunRecords<'_>, stored: &StoredIndex, findings: &mut Findings) {
+    for (source_index, source) in records.sources.iter().enumerate() {
+        let is_stuck = records.plan.conns.get(source_index).is_some_and(|c| c.is_stuck);
+        if let Some(reason) = source.end_reason.clone().filter(|_| !is_stuck) {
+            findings.violations.push(Violation::ConnectionEnded { source: source_index, reason });
         }
-        let mut extra = source.strange_answers;
-        for (at, sent) in source.sent.iter().enumerate() {
-            let key = Key { source: small(number), number: u32::try_from(at).unwrap_or(u32::MAX) };
+        let mut extra_responses = source.unmatched_responses;
+        for (index, sent) in source.sent.iter().enumerate() {
+            let key = MessageKey { source: source_id(source_index), index: u32::try_from(index).unwrap_or(u32::MAX) };
             findings.counts.sent += 1;
-            extra += (sent.answers.len() as u64).saturating_sub(1);
-            let Some(answer) = sent.answers.first() else {
-                findings.violations.push(Violation::Unanswered(key));
+            extra_responses += (sent.responses.len() as u64).saturating_sub(1);
+            let Some(response) = sent.responses.first() else {
+                findings.violations.push(Violation::NoResponse(key));
                 continue;
             };
-            if answer.reason == SYSTEM_ERROR {
+            if response.reason == SYSTEM_ERROR {
                 findings.counts.refused += 1;
                 continue;
             }
-            if !answer.success() {
-                findings.violations.push(Violation::Refused { key, reason: answer.reason });
+            if !response.is_success() {
+                findings.violations.push(Violation::Refused { key, reason: response.reason });
                 continue;
             }
             findings.counts.acked += 1;
             match stored.get(&key) {
-                None => findings.violations.push(Violation::Lost { key, channel: sent.channel, id: answer.id, seq: answer.seq }),
-                Some(&(_, id, seq)) if id != answer.id || (answer.seq != 0 && seq != answer.seq) => {
-                    findings.violations.push(Violation::AckDiffers { key, acked: (answer.id, answer.seq), logged: (id, seq) });
+                None => findings.violations.push(Violation::Lost { key, channel: sent.channel, id: response.id, seq: response.seq }),
+                Some(&(_, id, seq)) if id != response.id || (response.seq != 0 && seq != response.seq) => {
+                    findings.violations.push(Violation::AckMismatch { key, acked: (response.id, response.seq), logged: (id, seq) });
                 }
                 Some(_) => {}
             }
         }
-        if extra > 0 {
-            findings.violations.push(Violation::AnsweredTwice { source: number, times: extra });
+        if extra_responses > 0 {
+            findings.violations.push(Violation::DuplicateResponse { source: source_index, count: extra_responses });
         }
     }
 }
 
-fn small(source: usize) -> u16 {
+fn source_id(source: usize) -> u16 {
     u16::try_from(source).unwrap_or(u16::MAX)
 }
 
-fn check_deliveries(evidence: &Evidence<'_>, stored: &Stored, findings: &mut Findings) {
-    let mut seen: Vec<HashSet<Key>> = Vec::with_capacity(evidence.plan.conns.len());
-    for (conn, source) in evidence.sources.iter().enumerate().take(evidence.plan.conns.len()) {
-        let mut mine: HashSet<Key> = HashSet::with_capacity(source.got.len());
-        let mut last: HashMap<usize, u64> = HashMap::new();
-        for got in &source.got {
-            let place = got.key.and_then(|k| stored.get(&k).map(|s| (k, *s)));
+fn check_deliveries(records: &RunRecords<'_>, stored: &StoredIndex, findings: &mut Findings) {
+    let mut delivered_by_conn: Vec<HashSet<MessageKey>> = Vec::with_capacity(records.plan.conns.len());
+    for (conn, source) in records.sources.iter().enumerate().take(records.plan.conns.len()) {
+        let mut delivered_keys: HashSet<MessageKey> = HashSet::with_capacity(source.deliveries.len());
+        let mut last_seqs: HashMap<usize, u64> = HashMap::new();
+        for delivery in &source.deliveries {
+            let location = delivery.key.and_then(|k| stored.get(&k).map(|s| (k, *s)));
             let Some((key, (channel, _, seq))) =
-                place.filter(|(_, (c, id, seq))| got.channel == Some(*c) && got.id == *id && got.seq == *seq)
+                location.filter(|(_, (c, id, seq))| delivery.channel == Some(*c) && delivery.id == *id && delivery.seq == *seq)
             else {
-                findings.violations.push(Violation::Phantom { conn, id: got.id, seq: got.seq });
+                findings.violations.push(Violation::DeliveryMismatch { conn, id: delivery.id, seq: delivery.seq });
                 continue;
             };
             if usize::from(key.source) == conn {
                 // After a reconnect, the connection is a new one, and gets the messages that the old one had sent.
-                if !sent(evidence, key).is_some_and(|sent| source.has_returned_since(sent)) {
+                if !find_sent(records, key).is_some_and(|sent| source.has_reconnected_since(sent)) {
                     findings.violations.push(Violation::Echoed { conn, key });
                 }
                 continue;
             }
-            if !mine.insert(key) {
-                findings.counts.repeated += 1;
+            if !delivered_keys.insert(key) {
+                findings.counts.duplicates += 1;
                 continue;
             }
             findings.counts.delivered += 1;
-            let before = last.entry(channel).or_default();
-            if *before > seq {
-                findings.violations.push(Violation::DeliveryOrder { conn, channel, seq, after: *before });
+            let last_seq = last_seqs.entry(channel).or_default();
+            if *last_seq > seq {
+                findings.violations.push(Violation::DeliveryOrder { conn, channel, seq, after: *last_seq });
             }
-            *before = seq.max(*before);
+            *last_seq = seq.max(*last_seq);
         }
-        seen.push(mine);
+        delivered_by_conn.push(delivered_keys);
     }
     for (&key, &(channel, _, seq)) in stored {
-        for conn in evidence.plan.receivers(channel, usize::from(key.source)) {
-            let away = || {
-                !evidence.plan.catches_up
-                    && evidence.sources.get(conn).zip(sent(evidence, key)).is_some_and(|(source, sent)| source.was_away(sent))
+        for conn in records.plan.receivers(channel, usize::from(key.source)) {
+            let was_disconnected = || {
+                !records.plan.catches_up
+                    && records.sources.get(conn).zip(find_sent(records, key)).is_some_and(|(source, sent)| source.was_disconnected(sent))
             };
-            if !seen.get(conn).is_some_and(|s| s.contains(&key)) && !away() {
-                let acked = acked(evidence, key);
+            if !delivered_by_conn.get(conn).is_some_and(|s| s.contains(&key)) && !was_disconnected() {
+                let acked = is_acked(records, key);
                 findings.violations.push(Violation::NotDelivered { key, channel, seq, conn, acked });
             }
         }
     }
 }
 
-fn check_sink(evidence: &Evidence<'_>, stored: &Stored, findings: &mut Findings) {
-    let mut seen = HashSet::with_capacity(evidence.sink.len());
-    for notified in evidence.sink {
-        let place = notified.key.and_then(|k| stored.get(&k).map(|s| (k, *s)));
-        match place.filter(|(_, (_, id, seq))| notified.id == *id && notified.seq == *seq) {
+fn check_webhooks(records: &RunRecords<'_>, stored: &StoredIndex, findings: &mut Findings) {
+    let mut notified_keys = HashSet::with_capacity(records.webhooks.len());
+    for notified in records.webhooks {
+        let location = notified.key.and_then(|k| stored.get(&k).map(|s| (k, *s)));
+        match location.filter(|(_, (_, id, seq))| notified.id == *id && notified.seq == *seq) {
             Some((key, _)) => {
-                findings.counts.notified += u64::from(seen.insert(key));
+                findings.counts.notified += u64::from(notified_keys.insert(key));
             }
-            None => findings.violations.push(Violation::NotifiedPhantom { id: notified.id, seq: notified.seq }),
+            None => findings.violations.push(Violation::WebhookMismatch { id: notified.id, seq: notified.seq }),
         }
     }
     for (&key, &(channel, _, seq)) in stored {
-        if !seen.contains(&key) {
-            findings.violations.push(Violation::NotNotified { key, channel, seq, acked: acked(evidence, key) });
+        if !notified_keys.contains(&key) {
+            findings.violations.push(Violation::WebhookMissing { key, channel, seq, acked: is_acked(records, key) });
         }
     }
 }
 
-fn sent<'a>(evidence: &Evidence<'a>, key: Key) -> Option<&'a Sent> {
-    evidence.sources.get(usize::from(key.source))?.sent.get(usize::try_from(key.number).ok()?)
+fn find_sent<'a>(records: &RunRecords<'a>, key: MessageKey) -> Option<&'a SentMessage> {
+    records.sources.get(usize::from(key.source))?.sent.get(usize::try_from(key.index).ok()?)
 }
 
-fn acked(evidence: &Evidence<'_>, key: Key) -> bool {
-    sent(evidence, key).is_some_and(|s| s.answers.first().is_some_and(crate::record::Answer::success))
+fn is_acked(records: &RunRecords<'_>, key: MessageKey) -> bool {
+    find_sent(records, key).is_some_and(|s| s.responses.first().is_some_and(crate::records::SendResponse::is_success))
 }

@@ -11,48 +11,50 @@ use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use serde_json::Value;
 use tokio::task::JoinSet;
 use wk_testkit::http::Api;
-use wk_testkit::sink::Sink;
+use wk_testkit::webhook_sink::WebhookSink;
 
-use crate::check::{Evidence, Findings, check};
-use crate::circles::{self, Circle};
-use crate::door::Doors;
-use crate::field::{Field, Phase};
+use crate::check::{Findings, RunRecords, check};
+use crate::endpoint::Resolver;
+use crate::model_workload::{self, ModelWorkload};
 use crate::plan::Channel;
-use crate::poison::POISONER;
-use crate::record::{Entry, Key, Notified};
-use crate::source::{Talker, backend, stuck};
+use crate::poison::POISON_UID_PREFIX;
+use crate::recorder::{Phase, Recorder};
+use crate::records::{LogEntry, MessageKey, WebhookRecord};
+use crate::source::{LoadClient, run_backend, run_stuck_client};
 
 /// Time to wait for the answers to outstanding sends. A SEND is always answered within 5 s.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(15);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Groups that are created in parallel.
-const GROUPS_AT_ONCE: usize = 40;
+const GROUP_CONCURRENCY: usize = 40;
 /// Time until all messages must have arrived.
-const SETTLED_WITHIN: Duration = Duration::from_secs(60);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running load.
 pub(crate) struct Load {
-    field: Arc<Field>,
+    recorder: Arc<Recorder>,
     api: Api,
     tasks: JoinSet<()>,
-    circles: JoinSet<anyhow::Result<Circle>>,
+    workloads: JoinSet<anyhow::Result<ModelWorkload>>,
 }
 
 /// Starts a backend at this address, which records each message from its webhooks.
-pub(crate) async fn listen(field: &Arc<Field>, ip: Ipv4Addr) -> anyhow::Result<Arc<Sink>> {
-    let field = Arc::clone(field);
-    Ok(Arc::new(Sink::start_on(ip, Box::new(move |name, body| field.notified(notified(name, &body)))).await?))
+pub(crate) async fn start_sink(recorder: &Arc<Recorder>, ip: Ipv4Addr) -> anyhow::Result<Arc<WebhookSink>> {
+    let recorder = Arc::clone(recorder);
+    Ok(Arc::new(
+        WebhookSink::with_callback_on(ip, Box::new(move |name, body| recorder.record_webhooks(parse_webhooks(name, &body)))).await?,
+    ))
 }
 
 /// Returns the configuration of a node that sends its webhooks to this backend.
-pub(crate) fn told(sink: &Sink) -> String {
+pub(crate) fn webhook_config(sink: &WebhookSink) -> String {
     format!("webhook:\n  httpAddr: \"{}\"\n  msgNotifyEventPushInterval: 100ms\n  focusEvents: [msg.notify]", sink.url())
 }
 
 impl Load {
     /// Creates the groups, logs in all users and waits until all of them send.
-    pub(crate) async fn begin(field: &Arc<Field>, api: Api, doors: &Doors, seed: u64) -> anyhow::Result<Self> {
-        let mut load = Self { field: Arc::clone(field), api, tasks: JoinSet::new(), circles: JoinSet::new() };
-        let plan = &field.plan;
+    pub(crate) async fn spawn(recorder: &Arc<Recorder>, api: Api, resolver: &Resolver, seed: u64) -> anyhow::Result<Self> {
+        let mut load = Self { recorder: Arc::clone(recorder), api, tasks: JoinSet::new(), workloads: JoinSet::new() };
+        let plan = &recorder.plan;
         let groups = plan.channels.iter().filter_map(|channel| match channel {
             Channel::Group { id, members, offline } => {
                 let names = members.iter().map(|&m| plan.users[m].as_str()).chain(offline.iter().map(String::as_str));
@@ -61,139 +63,143 @@ impl Load {
             Channel::Person(..) => None,
         });
         // In parallel, because each creation waits for a write, which may be slow.
-        let making = groups.map(|(id, names)| {
+        let creations = groups.map(|(id, names)| {
             let api = load.api.clone();
-            async move { made(&api, id, &names).await }
+            async move { create_group(&api, id, &names).await }
         });
-        stream::iter(making).buffer_unordered(GROUPS_AT_ONCE).try_collect::<Vec<_>>().await?;
-        let mut talkers = Vec::new();
-        for number in 0..plan.conns.len() {
-            let talker = Talker::connect(field, number, doors, seed).await;
-            talkers.push(talker.with_context(|| format!("connection {number} {:?}", plan.conns[number]))?);
+        stream::iter(creations).buffer_unordered(GROUP_CONCURRENCY).try_collect::<Vec<_>>().await?;
+        let mut clients = Vec::new();
+        for index in 0..plan.conns.len() {
+            let client = LoadClient::connect(recorder, index, resolver, seed).await;
+            clients.push(client.with_context(|| format!("connection {index} {:?}", plan.conns[index]))?);
         }
-        for (number, talker) in talkers.into_iter().enumerate() {
-            if plan.conns[number].stuck {
-                load.tasks.spawn(stuck(Arc::clone(field), talker));
+        for (index, client) in clients.into_iter().enumerate() {
+            if plan.conns[index].is_stuck {
+                load.tasks.spawn(run_stuck_client(Arc::clone(recorder), client));
             } else {
-                load.tasks.spawn(talker.run());
+                load.tasks.spawn(client.run());
             }
         }
-        for number in plan.conns.len()..plan.sources() {
-            load.tasks.spawn(backend(Arc::clone(field), number, load.api.clone(), seed));
+        for index in plan.conns.len()..plan.source_count() {
+            load.tasks.spawn(run_backend(Arc::clone(recorder), index, load.api.clone(), seed));
         }
-        for number in 0..plan.circles {
-            load.circles.spawn(Circle::new(number, load.api.clone(), seed, plan.patience).run(Arc::clone(field)));
+        for index in 0..plan.model_workloads {
+            load.workloads.spawn(ModelWorkload::new(index, load.api.clone(), seed, plan.retry_timeout).run(Arc::clone(recorder)));
         }
-        field
-            .flowing(0, wk_testkit::PATIENCE)
+        recorder
+            .wait_acks_since(0, wk_testkit::TEST_TIMEOUT)
             .await
             .map_err(|sources| anyhow::anyhow!("no first acknowledgement for sources {sources:?}"))?;
         Ok(load)
     }
 
-    /// Stops sending, and waits until all messages have arrived or there was no progress for `silence`. Then checks the records.
-    pub(crate) async fn end(&mut self, silence: Duration) -> anyhow::Result<Findings> {
-        self.field.set_phase(Phase::Drain);
-        self.field.all_answered(ANSWERS_WITHIN).await;
-        let findings = self.settle(silence).await;
-        self.field.set_phase(Phase::Stop);
+    /// Stops sending, and waits until all messages have arrived or there was no progress for `idle_timeout`. Then checks the records.
+    pub(crate) async fn drain_and_check(&mut self, idle_timeout: Duration) -> anyhow::Result<Findings> {
+        self.recorder.set_phase(Phase::Drain);
+        self.recorder.wait_all_responses(RESPONSE_TIMEOUT).await;
+        let findings = self.settle(idle_timeout).await;
+        self.recorder.set_phase(Phase::Stop);
         while self.tasks.join_next().await.is_some() {}
         findings
     }
 
-    /// Ends all circles and checks their data. Then runs `rebuilt`, which creates missing conversations, and checks again: the rebuild must change
+    /// Ends all model workloads and checks their data. Then runs `rebuild`, which creates missing conversations, and checks again: the rebuild must change
     /// nothing.
-    pub(crate) async fn end_circles(&mut self, rebuilt: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
-        let mut circles = Vec::new();
-        while let Some(circle) = self.circles.join_next().await {
-            circles.push(circle??);
+    pub(crate) async fn finish_workloads(&mut self, rebuild: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+        let mut workloads = Vec::new();
+        while let Some(workload) = self.workloads.join_next().await {
+            workloads.push(workload??);
         }
-        rebuilt.await?;
-        for circle in &mut circles {
-            circle.check_all().await.context("after a rebuild")?;
+        rebuild.await?;
+        for workload in &mut workloads {
+            workload.check_all().await.context("after a rebuild")?;
         }
-        let operations: u64 = circles.iter().map(|circle| circle.operations).sum();
-        crate::report::say(&format!("{operations} operations on conversations and commands"));
+        let operations: u64 = workloads.iter().map(|workload| workload.operations).sum();
+        crate::report::print_report(&format!("{operations} operations on conversations and commands"));
         Ok(())
     }
 
-    async fn settle(&self, silence: Duration) -> anyhow::Result<Findings> {
-        let deadline = tokio::time::Instant::now() + SETTLED_WITHIN;
-        let mut look = tokio::time::interval(Duration::from_millis(500));
-        look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    async fn settle(&self, idle_timeout: Duration) -> anyhow::Result<Findings> {
+        let deadline = tokio::time::Instant::now() + SETTLE_TIMEOUT;
+        let mut poll = tokio::time::interval(Duration::from_millis(500));
+        poll.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let (mut logs, mut logs_stale) = (Vec::new(), true);
-        let (mut volume, mut moved) = (0, tokio::time::Instant::now());
+        let (mut record_count, mut progressed_at) = (0, tokio::time::Instant::now());
         loop {
-            look.tick().await;
+            poll.tick().await;
             if logs_stale {
-                logs = self.logs().await?;
+                logs = self.fetch_logs().await?;
             }
-            let (sources, sink) = self.field.records();
-            let findings = check(&Evidence { plan: &self.field.plan, sources: &sources, logs: &logs, sink: &sink });
+            let (sources, webhooks) = self.recorder.records();
+            let findings = check(&RunRecords { plan: &self.recorder.plan, sources: &sources, logs: &logs, webhooks: &webhooks });
             let now = tokio::time::Instant::now();
-            if self.field.volume() != volume {
-                (volume, moved) = (self.field.volume(), now);
+            if self.recorder.record_count() != record_count {
+                (record_count, progressed_at) = (self.recorder.record_count(), now);
             }
-            let settled = !findings.violations.iter().any(crate::check::Violation::pending);
-            if settled || now >= deadline || now - moved >= silence {
+            let settled = !findings.violations.iter().any(crate::check::Violation::may_resolve);
+            if settled || now >= deadline || now - progressed_at >= idle_timeout {
                 // A message with an unknown outcome may have been stored meanwhile.
-                let again = self.logs().await?;
-                if again == logs {
+                let reread = self.fetch_logs().await?;
+                if reread == logs {
                     return Ok(findings);
                 }
-                logs = again;
+                logs = reread;
             }
             // The log may be older than a received message, so read it again.
-            logs_stale = findings.violations.iter().any(|v| !v.pending());
+            logs_stale = findings.violations.iter().any(|v| !v.may_resolve());
         }
     }
 
     /// Returns the logs of all channels from the API.
-    async fn logs(&self) -> anyhow::Result<Vec<Vec<Entry>>> {
-        let plan = &self.field.plan;
+    async fn fetch_logs(&self) -> anyhow::Result<Vec<Vec<LogEntry>>> {
+        let plan = &self.recorder.plan;
         let mut logs = Vec::with_capacity(plan.channels.len());
-        for (number, channel) in plan.channels.iter().enumerate() {
-            let user = channel.someone();
-            let (id, channel_type) = plan.name_for(number, user);
+        for (index, channel) in plan.channels.iter().enumerate() {
+            let user = channel.first_member();
+            let (id, channel_type) = plan.channel_for_user(index, user);
             let history = self.api.history(&plan.users[user], &id, channel_type).await?;
-            logs.push(history.iter().map(entry).collect());
+            logs.push(history.iter().map(parse_entry).collect());
         }
         Ok(logs)
     }
 }
 
 /// Creates a group. With slow writes the conversations of its members may take longer than the timeout, so the request is repeated.
-async fn made(api: &Api, id: &str, members: &[&str]) -> anyhow::Result<()> {
-    let deadline = tokio::time::Instant::now() + wk_testkit::PATIENCE;
+async fn create_group(api: &Api, id: &str, members: &[&str]) -> anyhow::Result<()> {
+    let deadline = tokio::time::Instant::now() + wk_testkit::TEST_TIMEOUT;
     loop {
-        let done = api.group(id, members).await;
-        if done.is_ok() || tokio::time::Instant::now() > deadline {
-            return done;
+        let result = api.create_group(id, members).await;
+        if result.is_ok() || tokio::time::Instant::now() > deadline {
+            return result;
         }
     }
 }
 
-fn key_of(message: &Value) -> Option<Key> {
-    Key::of_payload(&STANDARD.decode(message["payload"].as_str()?).ok()?)
+fn message_key(message: &Value) -> Option<MessageKey> {
+    MessageKey::from_payload(&STANDARD.decode(message["payload"].as_str()?).ok()?)
 }
 
 /// Converts a message of a history.
-pub(crate) fn entry(message: &Value) -> Entry {
-    Entry {
+pub(crate) fn parse_entry(message: &Value) -> LogEntry {
+    LogEntry {
         seq: message["message_seq"].as_u64().unwrap_or(0),
         id: message["message_id"].as_i64().unwrap_or(0),
-        key: key_of(message),
+        key: message_key(message),
         from: message["from_uid"].as_str().unwrap_or_default().to_owned(),
     }
 }
 
-fn notified(name: &str, body: &Value) -> Vec<Notified> {
+fn parse_webhooks(name: &str, body: &Value) -> Vec<WebhookRecord> {
     if name != "msg.notify" {
         return Vec::new();
     }
-    let one =
-        |m: &Value| Notified { key: key_of(m), id: m["message_id"].as_i64().unwrap_or(0), seq: m["message_seq"].as_u64().unwrap_or(0) };
-    let of_the_plan =
-        |m: &&Value| m["from_uid"].as_str().is_some_and(|uid| !uid.starts_with(POISONER) && !uid.starts_with(circles::PREFIX));
-    body.as_array().map(|all| all.iter().filter(of_the_plan).map(one).collect()).unwrap_or_default()
+    let parse = |m: &Value| WebhookRecord {
+        key: message_key(m),
+        id: m["message_id"].as_i64().unwrap_or(0),
+        seq: m["message_seq"].as_u64().unwrap_or(0),
+    };
+    let is_planned = |m: &&Value| {
+        m["from_uid"].as_str().is_some_and(|uid| !uid.starts_with(POISON_UID_PREFIX) && !uid.starts_with(model_workload::ID_PREFIX))
+    };
+    body.as_array().map(|messages| messages.iter().filter(is_planned).map(parse).collect()).unwrap_or_default()
 }

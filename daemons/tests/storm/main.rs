@@ -5,80 +5,80 @@
 //! `WK_STORM_ROUNDS` and `WK_STORM_SCENARIO`. Without them, each scenario runs its default number of rounds with seed 1. A scenario whose faults
 //! are also part of another scenario runs only when it is named. `nodes` and `original` need root, and take `--fault NAME` and `--limit MS`.
 //!
-//! Modules: `plan` generates all participants from the seed. `source` has the connections and backends that record what they see. `circles` has users
-//! whose conversations are checked against a model. `load` runs all of these, and `field` holds their records. `faults` injects the faults, `check`
+//! Modules: `plan` generates all participants from the seed. `source` has the connections and backends that record what they see. `model_workload` has users
+//! whose conversations are checked against a model. `load` runs all of these, and `recorder` holds their records. `faults` injects the faults, `check`
 //! compares the records with the log, and `report` prints the result.
 //!
 //! Deliberately absent: any access to the internals of the daemons. The checks use only data that clients, backends and operators can see.
 
-mod bugs;
 mod check;
 mod churn;
-mod circles;
-mod door;
-mod exchanges;
+mod cluster;
+mod edit_model;
+mod endpoint;
 mod faults;
-mod field;
-mod guests;
+mod hook_and_plugin;
+mod injected_bugs;
 mod load;
-mod nodes;
+mod model_workload;
 mod plan;
 mod poison;
-mod record;
+mod recorder;
+mod records;
+mod reexec_faults;
 mod report;
 mod scenarios;
+mod single_node;
 mod source;
-mod storm;
 mod streams;
-mod texts;
 
 use tokio::sync::Mutex;
 use wk_config::Env;
 
-use crate::scenarios::Run;
+use crate::scenarios::ScenarioRun;
 
 /// One storm at a time: each needs the whole machine.
-static ALONE: Mutex<()> = Mutex::const_new(());
+static STORM_LOCK: Mutex<()> = Mutex::const_new(());
 
 /// Reads a number from the environment, or returns `default`.
-fn number(name: &str, default: u64) -> anyhow::Result<u64> {
-    match Env::process().get(name) {
+fn env_u64(name: &str, default: u64) -> anyhow::Result<u64> {
+    match Env::from_process().get(name) {
         Some(text) => text.parse().map_err(|e| anyhow::anyhow!("{name} is {text}: {e}")),
         None => Ok(default),
     }
 }
 
 /// Returns the run of a scenario. Returns `None` if another scenario was requested. If none was requested, also returns `None` for a scenario that is
-/// part of the larger scenario `whole`.
-fn run(scenario: &'static str, rounds: usize, whole: Option<&str>) -> anyhow::Result<Option<Run>> {
-    let env = Env::process();
-    let wanted = env.get("WK_STORM_SCENARIO").filter(|wanted| !wanted.is_empty());
-    if wanted.map_or(whole.is_some(), |wanted| wanted != scenario) {
+/// part of the larger scenario `part_of`.
+fn select_run(scenario: &'static str, rounds: usize, part_of: Option<&str>) -> anyhow::Result<Option<ScenarioRun>> {
+    let env = Env::from_process();
+    let requested = env.get("WK_STORM_SCENARIO").filter(|requested| !requested.is_empty());
+    if requested.map_or(part_of.is_some(), |requested| requested != scenario) {
         return Ok(None);
     }
-    let rounds = usize::try_from(number("WK_STORM_ROUNDS", rounds as u64)?)?;
-    Ok(Some(Run { scenario, seed: number("WK_STORM_SEED", 1)?, rounds }))
+    let rounds = usize::try_from(env_u64("WK_STORM_ROUNDS", rounds as u64)?)?;
+    Ok(Some(ScenarioRun { scenario, seed: env_u64("WK_STORM_SEED", 1)?, rounds }))
 }
 
 macro_rules! scenario {
     ($name:ident, $rounds:expr) => {
         scenario!($name, $rounds, None);
     };
-    ($name:ident, $rounds:expr, $whole:expr) => {
+    ($name:ident, $rounds:expr, $part_of:expr) => {
         #[tokio::test]
         async fn $name() -> anyhow::Result<()> {
-            let Some(run) = run(stringify!($name), $rounds, $whole)? else { return Ok(()) };
-            let _alone = ALONE.lock().await;
-            run.$name().await.map_err(|e| e.context(format!("repeat with: {}", run.command())))
+            let Some(run) = select_run(stringify!($name), $rounds, $part_of)? else { return Ok(()) };
+            let _guard = STORM_LOCK.lock().await;
+            run.$name().await.map_err(|e| e.context(format!("repeat with: {}", run.repro_command())))
         }
     };
 }
 
-scenario!(deaths, 20);
-scenario!(kills, 6, Some("deaths"));
-scenario!(hangs, 6, Some("deaths"));
-scenario!(doubles, 8, Some("deaths"));
-scenario!(shares, 6);
+scenario!(process_faults, 20);
+scenario!(kills, 6, Some("process_faults"));
+scenario!(hangs, 6, Some("process_faults"));
+scenario!(double_kills, 8, Some("process_faults"));
+scenario!(multi_worker, 6);
 scenario!(scale, 9);
 scenario!(churn, 6);
 scenario!(poison, 1);
@@ -87,7 +87,7 @@ scenario!(slow_writes, 4);
 scenario!(bugs, 1);
 scenario!(hanging_sink, 4);
 scenario!(streams, 5);
-scenario!(guests, 5);
+scenario!(hook_and_plugin, 5);
 scenario!(reexec, 5);
 scenario!(nodes, 6);
 scenario!(original, 3, Some("nodes"));

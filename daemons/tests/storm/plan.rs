@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use wk_testkit::PATIENCE;
+use wk_testkit::TEST_TIMEOUT;
 
 /// Random number generator (splitmix64). The same seed gives the same storm on every machine.
 #[derive(Debug, Clone)]
-pub(crate) struct Dice(u64);
+pub(crate) struct Rng(u64);
 
-impl Dice {
+impl Rng {
     pub(crate) fn new(seed: u64) -> Self {
         Self(seed)
     }
@@ -28,15 +28,15 @@ impl Dice {
     }
 
     pub(crate) fn shuffle<T>(&mut self, items: &mut [T]) {
-        for at in (1..items.len()).rev() {
-            items.swap(at, self.below(at + 1));
+        for index in (1..items.len()).rev() {
+            items.swap(index, self.below(index + 1));
         }
     }
 }
 
 /// Protocol of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Speaks {
+pub(crate) enum Protocol {
     /// Binary protocol of this version over TCP.
     Binary(u8),
     /// JSON-RPC over WebSocket.
@@ -49,9 +49,9 @@ pub(crate) struct Conn {
     /// Index of the user.
     pub user: usize,
     pub device_flag: u8,
-    pub speaks: Speaks,
+    pub protocol: Protocol,
     /// The connection logs in and then never reads. It has no guarantees, and may be closed.
-    pub stuck: bool,
+    pub is_stuck: bool,
 }
 
 /// One channel.
@@ -64,7 +64,7 @@ pub(crate) enum Channel {
 }
 
 impl Channel {
-    pub(crate) fn has(&self, user: usize) -> bool {
+    pub(crate) fn has_member(&self, user: usize) -> bool {
         match self {
             Self::Person(a, b) => *a == user || *b == user,
             Self::Group { members, .. } => members.contains(&user),
@@ -72,7 +72,7 @@ impl Channel {
     }
 
     /// First user of the channel.
-    pub(crate) fn someone(&self) -> usize {
+    pub(crate) fn first_member(&self) -> usize {
         match self {
             Self::Person(a, _) => *a,
             Self::Group { members, .. } => members.first().copied().unwrap_or(0),
@@ -89,66 +89,66 @@ pub(crate) struct Plan {
     /// Number of sources that send through the API.
     pub backends: usize,
     /// Connections may end. Clients then reconnect, and repeat their unanswered messages.
-    pub returns: bool,
+    pub reconnects: bool,
     /// After a reconnect, clients also read the history, so that no message may be missing.
     pub catches_up: bool,
-    /// Number of circles of users whose conversations are checked.
-    pub circles: usize,
+    /// Number of closed sets of users whose conversations are checked.
+    pub model_workloads: usize,
     /// Mean time between two sends of one connection.
-    pub pace: Duration,
+    pub send_interval: Duration,
     /// Time for which a backend repeats a request without an answer.
-    pub patience: Duration,
+    pub retry_timeout: Duration,
 }
 
 /// Number of participants.
-struct Size {
+struct PlanSize {
     users: usize,
     conns: usize,
-    persons: usize,
+    person_channels: usize,
     groups: usize,
     backends: usize,
-    circles: usize,
+    model_workloads: usize,
 }
 
 impl Plan {
     /// 64 connections of 48 users (16 of them with two devices), 120 person channels, 80 groups, 2 backends. They send about 1,600 messages per
     /// second, which does not saturate the machine. So any pause comes from the server, not from overload.
     pub(crate) fn new(seed: u64) -> Self {
-        let size = Size { users: 48, conns: 64, persons: 120, groups: 80, backends: 2, circles: 6 };
-        Self::sized(seed, &size, Duration::from_millis(40))
+        let size = PlanSize { users: 48, conns: 64, person_channels: 120, groups: 80, backends: 2, model_workloads: 6 };
+        Self::with_size(seed, &size, Duration::from_millis(40))
     }
 
     /// About a fifth of [`Plan::new`], for a machine that runs three nodes.
     pub(crate) fn small(seed: u64) -> Self {
-        let size = Size { users: 15, conns: 20, persons: 24, groups: 12, backends: 1, circles: 1 };
-        Self { returns: true, catches_up: true, ..Self::sized(seed, &size, Duration::from_millis(60)) }
+        let size = PlanSize { users: 15, conns: 20, person_channels: 24, groups: 12, backends: 1, model_workloads: 1 };
+        Self { reconnects: true, catches_up: true, ..Self::with_size(seed, &size, Duration::from_millis(60)) }
     }
 
-    fn sized(seed: u64, size: &Size, pace: Duration) -> Self {
-        let (users_max, mut dice) = (size.users, Dice::new(seed));
-        let users = (0..users_max).map(|n| format!("u{n}")).collect();
+    fn with_size(seed: u64, size: &PlanSize, send_interval: Duration) -> Self {
+        let (user_count, mut rng) = (size.users, Rng::new(seed));
+        let users = (0..user_count).map(|n| format!("u{n}")).collect();
         let conns = (0..size.conns)
             .map(|n| Conn {
-                user: n % users_max,
-                device_flag: u8::from(n >= users_max),
-                speaks: if n % 5 == 4 { Speaks::Json } else { Speaks::Binary(u8::try_from(2 + n % 5 + n / 5 % 2).unwrap_or(5)) },
-                stuck: false,
+                user: n % user_count,
+                device_flag: u8::from(n >= user_count),
+                protocol: if n % 5 == 4 { Protocol::Json } else { Protocol::Binary(u8::try_from(2 + n % 5 + n / 5 % 2).unwrap_or(5)) },
+                is_stuck: false,
             })
             .collect();
         let mut pairs: BTreeSet<(usize, usize)> =
-            (0..users_max).map(|a| (a.min((a + 1) % users_max), a.max((a + 1) % users_max))).collect();
-        while pairs.len() < size.persons {
-            let (a, b) = (dice.below(users_max), dice.below(users_max));
+            (0..user_count).map(|a| (a.min((a + 1) % user_count), a.max((a + 1) % user_count))).collect();
+        while pairs.len() < size.person_channels {
+            let (a, b) = (rng.below(user_count), rng.below(user_count));
             if a != b {
                 pairs.insert((a.min(b), a.max(b)));
             }
         }
         let mut channels: Vec<Channel> = pairs.into_iter().map(|(a, b)| Channel::Person(a, b)).collect();
         for n in 0..size.groups {
-            let mut everybody: Vec<usize> = (0..users_max).collect();
-            dice.shuffle(&mut everybody);
-            let members = everybody.into_iter().take(3 + dice.below(6)).collect();
-            let offline = (0..dice.below(3)).map(|m| format!("away{n}x{m}")).collect();
+            let mut shuffled: Vec<usize> = (0..user_count).collect();
+            rng.shuffle(&mut shuffled);
+            let members = shuffled.into_iter().take(3 + rng.below(6)).collect();
+            let offline = (0..rng.below(3)).map(|m| format!("away{n}x{m}")).collect();
             channels.push(Channel::Group { id: format!("g{n}"), members, offline });
         }
         Self {
@@ -156,19 +156,19 @@ impl Plan {
             conns,
             channels,
             backends: size.backends,
-            returns: false,
+            reconnects: false,
             catches_up: false,
-            circles: size.circles,
-            pace,
-            patience: PATIENCE,
+            model_workloads: size.model_workloads,
+            send_interval,
+            retry_timeout: TEST_TIMEOUT,
         }
     }
 
     /// Adds a user whose only connection never reads, as a member of every fourth group.
-    pub(crate) fn add_stuck(&mut self) {
+    pub(crate) fn add_stuck_user(&mut self) {
         let user = self.users.len();
         self.users.push("stuck".into());
-        self.conns.push(Conn { user, device_flag: 0, speaks: Speaks::Binary(5), stuck: true });
+        self.conns.push(Conn { user, device_flag: 0, protocol: Protocol::Binary(5), is_stuck: true });
         let groups = self.channels.iter_mut().filter_map(|c| match c {
             Channel::Group { members, .. } => Some(members),
             Channel::Person(..) => None,
@@ -178,12 +178,12 @@ impl Plan {
         }
     }
 
-    pub(crate) fn sources(&self) -> usize {
+    pub(crate) fn source_count(&self) -> usize {
         self.conns.len() + self.backends
     }
 
     /// Returns channel id and type as `user` sees them.
-    pub(crate) fn name_for(&self, channel: usize, user: usize) -> (String, u8) {
+    pub(crate) fn channel_for_user(&self, channel: usize, user: usize) -> (String, u8) {
         match &self.channels[channel] {
             Channel::Person(a, b) => (self.users[if *a == user { *b } else { *a }].clone(), 1),
             Channel::Group { id, .. } => (id.clone(), 2),
@@ -191,18 +191,18 @@ impl Plan {
     }
 
     /// The channels a user can send to.
-    pub(crate) fn channels_of(&self, user: usize) -> Vec<usize> {
-        (0..self.channels.len()).filter(|&c| self.channels[c].has(user)).collect()
+    pub(crate) fn user_channels(&self, user: usize) -> Vec<usize> {
+        (0..self.channels.len()).filter(|&c| self.channels[c].has_member(user)).collect()
     }
 
     /// Returns the connections that must receive a message from `source` to `channel`: all connections of all members, except for the sending one.
     pub(crate) fn receivers(&self, channel: usize, source: usize) -> impl Iterator<Item = usize> + '_ {
         let channel = &self.channels[channel];
-        (0..self.conns.len()).filter(move |&n| n != source && !self.conns[n].stuck && channel.has(self.conns[n].user))
+        (0..self.conns.len()).filter(move |&n| n != source && !self.conns[n].is_stuck && channel.has_member(self.conns[n].user))
     }
 
     /// Whether a channel's messages also go to a connection that never reads.
-    pub(crate) fn feeds_stuck(&self, channel: usize) -> bool {
-        self.conns.iter().any(|c| c.stuck && self.channels[channel].has(c.user))
+    pub(crate) fn has_stuck_member(&self, channel: usize) -> bool {
+        self.conns.iter().any(|c| c.is_stuck && self.channels[channel].has_member(c.user))
     }
 }

@@ -5,81 +5,88 @@ use std::fmt::Write as _;
 use std::io::Write as _;
 
 use crate::check::Findings;
-use crate::faults::Repair;
-use crate::record::Source;
+use crate::faults::Recovery;
+use crate::records::SourceRecord;
 
 /// Maximum number of printed violations of each kind.
 const EXAMPLES_MAX: usize = 5;
 /// An answer that took longer than this counts as delayed by a fault. Unit: µs.
-const DELAYED_US: u64 = 150_000;
+const DELAY_THRESHOLD_US: u64 = 150_000;
 
 /// Effect of one fault on clients. Unit: ms.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Pause {
+pub(crate) struct FaultImpact {
     /// Longest time without an acknowledgement to any client.
-    pub gap_ms: f64,
+    pub ack_gap_ms: f64,
     /// Longest time between a send and its answer.
-    pub wait_ms: f64,
+    pub latency_max_ms: f64,
     /// Time until the instance was ready.
     pub ready_ms: f64,
     /// Time until every source had an acknowledgement.
-    pub flowing_ms: f64,
+    pub recovered_ms: f64,
     /// Number of sends around the fault, and of those that were delayed.
     pub sends: usize,
     pub delayed: usize,
 }
 
-/// Computes the pause of a fault from all answers.
-pub(crate) fn pause(repair: &Repair, sources: &[Source]) -> Pause {
-    let (from, to) = (repair.struck_us, repair.flowing_us);
+/// Computes the impact of a fault from all answers.
+pub(crate) fn fault_impact(recovery: &Recovery, sources: &[SourceRecord]) -> FaultImpact {
+    let (from, to) = (recovery.injected_us, recovery.recovered_us);
     let mut acks = vec![from, to];
-    let mut wait = 0;
+    let mut latency_max_us = 0;
     let mut sends = 0;
     let mut delayed = 0;
     for sent in sources.iter().flat_map(|s| &s.sent) {
-        let Some(answer) = sent.answers.first() else { continue };
-        if (from..=to).contains(&answer.at_us) && answer.success() {
-            acks.push(answer.at_us);
+        let Some(response) = sent.responses.first() else { continue };
+        if (from..=to).contains(&response.at_us) && response.is_success() {
+            acks.push(response.at_us);
         }
-        if sent.at_us <= to && answer.at_us >= from {
-            let waited = answer.at_us - sent.at_us;
-            wait = wait.max(waited);
+        if sent.at_us <= to && response.at_us >= from {
+            let latency_us = response.at_us - sent.at_us;
+            latency_max_us = latency_max_us.max(latency_us);
             sends += 1;
-            delayed += usize::from(waited > DELAYED_US);
+            delayed += usize::from(latency_us > DELAY_THRESHOLD_US);
         }
     }
     acks.sort_unstable();
     let gap = acks.windows(2).map(|w| w[1] - w[0]).max().unwrap_or(0);
     let ms = |us: u64| us as f64 / 1000.0;
-    Pause { gap_ms: ms(gap), wait_ms: ms(wait), ready_ms: ms(repair.ready_us - from), flowing_ms: ms(to - from), sends, delayed }
+    FaultImpact {
+        ack_gap_ms: ms(gap),
+        latency_max_ms: ms(latency_max_us),
+        ready_ms: ms(recovery.ready_us - from),
+        recovered_ms: ms(to - from),
+        sends,
+        delayed,
+    }
 }
 
-/// The table of pauses by fault.
-pub(crate) fn pauses(repairs: &[Repair], sources: &[Source]) -> String {
-    let mut rows: BTreeMap<String, Vec<Pause>> = BTreeMap::new();
-    for repair in repairs {
-        rows.entry(repair.fault.clone()).or_default().push(pause(repair, sources));
+/// The table of impacts by fault.
+pub(crate) fn impact_table(recoveries: &[Recovery], sources: &[SourceRecord]) -> String {
+    let mut rows: BTreeMap<String, Vec<FaultImpact>> = BTreeMap::new();
+    for recovery in recoveries {
+        rows.entry(recovery.fault.clone()).or_default().push(fault_impact(recovery, sources));
     }
     let mut text = format!(
         "{:<34} {:>6} {:>17} {:>17} {:>17} {:>17} {:>9}\n",
         "fault", "rounds", "gap p50/max ms", "wait p50/max ms", "ready p50/max ms", "flow p50/max ms", "delayed"
     );
-    for (fault, pauses) in rows {
-        let column = |value: fn(&Pause) -> f64| {
-            let mut values: Vec<f64> = pauses.iter().map(value).collect();
+    for (fault, impacts) in rows {
+        let column = |value: fn(&FaultImpact) -> f64| {
+            let mut values: Vec<f64> = impacts.iter().map(value).collect();
             values.sort_by(f64::total_cmp);
             format!("{:.0} / {:.0}", values[values.len() / 2], values[values.len() - 1])
         };
-        let (sends, delayed): (usize, usize) = pauses.iter().fold((0, 0), |(s, d), p| (s + p.sends, d + p.delayed));
-        let share = 100.0 * delayed as f64 / sends.max(1) as f64;
+        let (sends, delayed): (usize, usize) = impacts.iter().fold((0, 0), |(s, d), p| (s + p.sends, d + p.delayed));
+        let delayed_percent = 100.0 * delayed as f64 / sends.max(1) as f64;
         writeln!(
             text,
-            "{fault:<34} {:>6} {:>17} {:>17} {:>17} {:>17} {share:>8.0}%",
-            pauses.len(),
-            column(|p| p.gap_ms),
-            column(|p| p.wait_ms),
+            "{fault:<34} {:>6} {:>17} {:>17} {:>17} {:>17} {delayed_percent:>8.0}%",
+            impacts.len(),
+            column(|p| p.ack_gap_ms),
+            column(|p| p.latency_max_ms),
             column(|p| p.ready_ms),
-            column(|p| p.flowing_ms)
+            column(|p| p.recovered_ms)
         )
         .expect("a String takes everything");
     }
@@ -87,9 +94,9 @@ pub(crate) fn pauses(repairs: &[Repair], sources: &[Source]) -> String {
 }
 
 /// Number of violations by kind, and the first of each.
-pub(crate) fn violations(findings: &Findings) -> String {
+pub(crate) fn format_violations(findings: &Findings) -> String {
     let mut text = String::new();
-    for (kind, count) in findings.kinds() {
+    for (kind, count) in findings.counts_by_kind() {
         writeln!(text, "VIOLATION {kind}: {count}").expect("a String takes everything");
         for violation in findings.violations.iter().filter(|v| v.kind() == kind).take(EXAMPLES_MAX) {
             writeln!(text, "    {violation:?}").expect("a String takes everything");
@@ -99,6 +106,6 @@ pub(crate) fn violations(findings: &Findings) -> String {
 }
 
 /// Prints to stdout and bypasses the output capture of the test harness, because every run should show these numbers.
-pub(crate) fn say(text: &str) {
+pub(crate) fn print_report(text: &str) {
     drop(writeln!(std::io::stdout(), "{text}"));
 }

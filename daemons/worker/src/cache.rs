@@ -7,15 +7,15 @@ use hashbrown::{Equivalent, HashMap};
 /// Map with two generations. When the young one holds half of the capacity, the old one is dropped and the young one becomes the old one. A read
 /// moves an entry to the young generation, so an entry survives at least `capacity / 2` other insertions after its last use.
 #[derive(Debug)]
-pub struct TwoGen<K, V> {
+pub struct TwoGenCache<K, V> {
     young: HashMap<K, V>,
     old: HashMap<K, V>,
-    half: usize,
+    young_capacity: usize,
 }
 
-impl<K: Eq + Hash, V: Clone> TwoGen<K, V> {
+impl<K: Eq + Hash, V: Clone> TwoGenCache<K, V> {
     pub fn new(capacity: usize) -> Self {
-        Self { young: HashMap::new(), old: HashMap::new(), half: (capacity / 2).max(1) }
+        Self { young: HashMap::new(), old: HashMap::new(), young_capacity: (capacity / 2).max(1) }
     }
 
     /// Returns the value of `key` and marks it as used.
@@ -24,13 +24,13 @@ impl<K: Eq + Hash, V: Clone> TwoGen<K, V> {
             return Some(value.clone());
         }
         let (key, value) = self.old.remove_entry(key)?;
-        let copy = value.clone();
+        let cloned = value.clone();
         self.insert(key, value);
-        Some(copy)
+        Some(cloned)
     }
 
     pub fn insert(&mut self, key: K, value: V) {
-        if self.young.len() >= self.half {
+        if self.young.len() >= self.young_capacity {
             self.old = std::mem::take(&mut self.young);
         }
         self.young.insert(key, value);
@@ -60,8 +60,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn forgets_the_unused_and_keeps_the_used() {
-        let mut map = TwoGen::new(8);
+    fn evicts_unused_entries_and_keeps_used_ones() {
+        let mut map = TwoGenCache::new(8);
         map.insert("kept".to_owned(), 0);
         for n in 1..100 {
             map.insert(format!("k{n}"), n);

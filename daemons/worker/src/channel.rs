@@ -1,9 +1,9 @@
 //! Pool `channel`: owns channels. It checks permissions, appends messages to the log, sends SENDACKs, and distributes messages to the push workers. A
 //! *dispatch cursor* records how far the messages of a bucket are distributed.
 //!
-//! Modules: [`pool`] receives events, [`handle`] decides, [`out`] and [`calls`] send, [`chans`] holds all channels, [`cache`] one of them.
+//! Modules: [`pool`] receives events, [`handler`] decides, [`output`] and [`calls`] send, [`registry`] holds all channels, [`state`] is one of them.
 //! [`wk_types::permission`], [`hooks`], `move_deadline`, [`buckets`], [`cursor`] and [`tag`] each make one kind of decision. A message goes through
-//! three stages: *incoming* ([`facts`]), *appending* ([`append`]) and *distributing* ([`distribute`]).
+//! three stages: *incoming* ([`permissions`]), *appending* ([`append`]) and *distributing* ([`distribute`]).
 //!
 //! Invariants
 //! - Messages of a channel are appended in the order in which they came. A channel has one append in flight. An append with an unknown outcome
@@ -13,24 +13,24 @@
 //!   append in flight may still get.
 //! - The cursor of a bucket is stored before the first append of the bucket. So the next owner finds every acknowledged message.
 
-pub mod activate;
+pub mod activation;
 pub mod append;
 pub mod buckets;
-pub mod cache;
 pub mod calls;
-pub mod chans;
+pub mod conversation_setup;
 pub mod cursor;
 pub mod distribute;
-pub mod facts;
-pub mod handle;
+pub mod handler;
 pub mod hooks;
-pub mod members;
+pub mod member_change;
 mod move_deadline;
-pub mod named;
-pub mod out;
+pub mod output;
+mod ownership;
+pub mod permissions;
 pub mod pool;
 pub mod pull;
-mod share;
+pub mod registry;
+pub mod state;
 pub mod stream;
 pub mod tag;
-mod tags;
+mod tag_listing;

@@ -5,8 +5,8 @@ use wk_rpc::clock::{monotonic_ms, unix_ms};
 use crate::origin::Now;
 
 /// Whole milliseconds of a duration.
-pub fn millis(d: std::time::Duration) -> u64 {
-    u64::try_from(d.as_millis()).unwrap_or(u64::MAX)
+pub fn millis(duration: std::time::Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 pub fn now() -> Now {

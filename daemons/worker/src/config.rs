@@ -1,59 +1,59 @@
 //! Converts the configuration into the rules of each pool.
 
 use wk_config::{Config, Secret};
-use wk_token::Keys;
+use wk_token::UserTokenKeys;
 
 use crate::channel;
-use crate::channel::hooks::BeforeSend;
+use crate::channel::hooks::BeforeSendConfig;
 use crate::clock::millis;
 use crate::limits::HOOK_GRACE_MS;
-use crate::push::retry::Policy;
+use crate::push::retry::RetryPolicy;
 use crate::user::login;
 
-pub fn user(config: &Config) -> login::Rules {
+pub fn user_rules(config: &Config) -> login::Rules {
     login::Rules {
-        token_auth_on: config.checks_tokens(),
+        token_auth_on: config.requires_tokens(),
         manager_uid: config.manager_uid.as_str().into(),
         manager_token: config.manager_token.expose().into(),
-        token_keys: Keys::new(config.clients.secret.iter().map(Secret::expose)),
+        token_keys: UserTokenKeys::new(config.clients.secret.iter().map(Secret::expose)),
         visitors: config.visitors(),
         disable_encryption: config.disable_encryption,
         messages_per_second: config.limits.messages_per_second,
     }
 }
 
-pub fn channel(config: &Config) -> channel::handle::Rules {
+pub fn channel_rules(config: &Config) -> channel::handler::Rules {
     let runtime = &config.channel_runtime;
-    channel::handle::Rules {
-        person_allow_off: config.whitelist_off_of_person,
-        conversations: config.conversation.on,
-        before_send: before_send(&config.hooks.before_send),
-        pulls: !config.datasource.pull.is_empty(),
+    channel::handler::Rules {
+        person_allow_list_off: config.whitelist_off_of_person,
+        conversations_enabled: config.conversation.on,
+        before_send: before_send_hook(&config.hooks.before_send),
+        pull_enabled: !config.datasource.pull.is_empty(),
         plugins_required: !config.plugin.required.is_empty(),
-        life: 0,
+        incarnation: 0,
         bug: None,
         tag_expire_ms: millis(config.tag.expire),
-        idle_ms: millis(runtime.idle),
+        idle_ttl_ms: millis(runtime.idle),
         channels_max: usize::try_from(runtime.cache).unwrap_or(usize::MAX),
-        batch_messages: usize::try_from(runtime.batch_messages).unwrap_or(usize::MAX),
-        batch_bytes: usize::try_from(runtime.batch_bytes.0).unwrap_or(usize::MAX),
+        batch_messages_max: usize::try_from(runtime.batch_messages).unwrap_or(usize::MAX),
+        batch_bytes_max: usize::try_from(runtime.batch_bytes.0).unwrap_or(usize::MAX),
     }
 }
 
-fn before_send(hook: &wk_config::BeforeSend) -> Option<BeforeSend> {
-    (!hook.url.is_empty()).then(|| BeforeSend {
+fn before_send_hook(hook: &wk_config::BeforeSend) -> Option<BeforeSendConfig> {
+    (!hook.url.is_empty()).then(|| BeforeSendConfig {
         channel_types: hook.channel_types.clone(),
-        within_ms: millis(hook.timeout) + HOOK_GRACE_MS,
-        or_allow: hook.on_timeout == wk_config::OnTimeout::Allow,
+        timeout_ms: millis(hook.timeout) + HOOK_GRACE_MS,
+        allow_on_timeout: hook.on_timeout == wk_config::OnTimeout::Allow,
     })
 }
 
-pub fn push(config: &Config) -> Policy {
-    Policy {
+pub fn retry_policy(config: &Config) -> RetryPolicy {
+    RetryPolicy {
         interval_ms: millis(config.message_retry.interval),
-        scan_ms: millis(config.message_retry.scan_interval),
-        max: config.message_retry.max_count,
-        asleep_ms: config.webhook.offline_after.filter(|time| !time.is_zero()).map(millis),
+        scan_interval_ms: millis(config.message_retry.scan_interval),
+        resends_max: config.message_retry.max_count,
+        suspend_after_ms: config.webhook.offline_after.filter(|time| !time.is_zero()).map(millis),
     }
 }
 
@@ -62,15 +62,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn defaults_are_those_of_the_original() {
+    fn defaults_match_the_original_server() {
         let config = Config::default();
-        assert!(!user(&config).token_auth_on && channel(&config).person_allow_off);
+        assert!(!user_rules(&config).token_auth_on && channel_rules(&config).person_allow_list_off);
         let visitors = |visitors_on, token_auth_on| {
             let customer_service = wk_config::CustomerService { visitors_on, ..Default::default() };
-            user(&Config { customer_service, token_auth_on, ..Config::default() }).visitors.has("v1___vstr")
+            user_rules(&Config { customer_service, token_auth_on, ..Config::default() }).visitors.is_visitor("v1___vstr")
         };
         assert!(visitors(None, true) && visitors(Some(true), true) && !visitors(Some(false), true) && !visitors(None, false));
-        let policy = push(&config);
-        assert_eq!((policy.interval_ms, policy.scan_ms, policy.max, policy.asleep_ms), (60_000, 30_000, 5, None));
+        let policy = retry_policy(&config);
+        assert_eq!((policy.interval_ms, policy.scan_interval_ms, policy.resends_max, policy.suspend_after_ms), (60_000, 30_000, 5, None));
     }
 }

@@ -2,7 +2,7 @@
 //! would find it. Off unless the configuration's `mode` is `test`.
 
 /// Environment variable with the bytes that abort a pool: `<pool>:<bytes>`, as in `channel:die-now`. Several pools are separated by commas.
-pub const ENV: &str = "WK_FAULT_ABORT_PAYLOAD";
+pub const ABORT_PAYLOAD_ENV: &str = "WK_FAULT_ABORT_PAYLOAD";
 
 /// Environment variable with the name of a [`Bug`] to enable again.
 pub const BUG_ENV: &str = "WK_FAULT_BUG";
@@ -18,11 +18,11 @@ pub enum Bug {
     /// `no-cursor`: a channel worker starts at the end of the journal, not at the stored cursors.
     NoCursor,
     /// `no-owed-row`: a change of a list is stored without the record of its pending conversation changes.
-    NoOwedRow,
+    NoPendingUpdate,
     /// `no-row-wait`: a cursor does not wait until the conversations of a first message are created.
-    NoRowWait,
+    NoConversationWait,
     /// `absorbed-twice`: a new owner of a stream applies events that are already part of the stored text.
-    AbsorbedTwice,
+    EventsAppliedTwice,
 }
 
 impl Bug {
@@ -31,9 +31,9 @@ impl Bug {
             "early-settlement" => Self::EarlySettlement,
             "no-fence" => Self::NoFence,
             "no-cursor" => Self::NoCursor,
-            "no-owed-row" => Self::NoOwedRow,
-            "no-row-wait" => Self::NoRowWait,
-            "absorbed-twice" => Self::AbsorbedTwice,
+            "no-owed-row" => Self::NoPendingUpdate,
+            "no-row-wait" => Self::NoConversationWait,
+            "absorbed-twice" => Self::EventsAppliedTwice,
             _ => return None,
         })
     }
@@ -42,27 +42,27 @@ impl Bug {
 /// Bytes in a payload that abort the process.
 #[derive(Debug, Clone, Default)]
 pub struct Fault {
-    needle: Option<Box<[u8]>>,
+    trigger: Option<Box<[u8]>>,
 }
 
 impl Fault {
-    /// Parses the value of [`ENV`] for `pool`.
+    /// Parses the value of [`ABORT_PAYLOAD_ENV`] for `pool`.
     pub fn parse(value: Option<&str>, pool: wk_types::Pool) -> Self {
-        let mut all = value.into_iter().flat_map(|all| all.split(',')).filter_map(|one| one.split_once(':'));
-        let needle = all.find(|(p, n)| *p == pool.name() && !n.is_empty());
-        Self { needle: needle.map(|(_, n)| n.as_bytes().into()) }
+        let mut entries = value.into_iter().flat_map(|entries| entries.split(',')).filter_map(|entry| entry.split_once(':'));
+        let trigger = entries.find(|(name, bytes)| *name == pool.name() && !bytes.is_empty());
+        Self { trigger: trigger.map(|(_, bytes)| bytes.as_bytes().into()) }
     }
 
     /// Aborts the process if the payload contains the bytes.
     pub fn check(&self, payload: &[u8]) {
-        if self.hits(payload) {
+        if self.matches(payload) {
             tracing::error!("fault switch: payload asks for an abort");
             std::process::abort();
         }
     }
 
-    fn hits(&self, payload: &[u8]) -> bool {
-        self.needle.as_ref().is_some_and(|n| payload.windows(n.len()).any(|w| w == &**n))
+    fn matches(&self, payload: &[u8]) -> bool {
+        self.trigger.as_ref().is_some_and(|bytes| payload.windows(bytes.len()).any(|window| window == &**bytes))
     }
 }
 
@@ -72,19 +72,19 @@ mod tests {
     use wk_types::Pool;
 
     #[test]
-    fn bugs_have_names() {
+    fn parses_bug_names() {
         assert_eq!(Bug::parse("no-fence"), Some(Bug::NoFence));
         assert_eq!(Bug::parse(""), None);
     }
 
     #[test]
-    fn only_its_own_pool_and_bytes() {
+    fn matches_only_own_pool_and_trigger() {
         let fault = Fault::parse(Some("push:boom"), Pool::Push);
-        assert!(fault.hits(b"a boom b") && !fault.hits(b"boo"));
-        assert!(!Fault::parse(Some("push:boom"), Pool::User).hits(b"boom"));
-        assert!(!Fault::parse(None, Pool::Push).hits(b"boom"));
-        assert!(!Fault::parse(Some("push:"), Pool::Push).hits(b"x"));
-        let both = |pool| Fault::parse(Some("user:a,push:b"), pool);
-        assert!(both(Pool::User).hits(b"a") && both(Pool::Push).hits(b"b") && !both(Pool::Push).hits(b"a"));
+        assert!(fault.matches(b"a boom b") && !fault.matches(b"boo"));
+        assert!(!Fault::parse(Some("push:boom"), Pool::User).matches(b"boom"));
+        assert!(!Fault::parse(None, Pool::Push).matches(b"boom"));
+        assert!(!Fault::parse(Some("push:"), Pool::Push).matches(b"x"));
+        let for_pool = |pool| Fault::parse(Some("user:a,push:b"), pool);
+        assert!(for_pool(Pool::User).matches(b"a") && for_pool(Pool::Push).matches(b"b") && !for_pool(Pool::Push).matches(b"a"));
     }
 }

@@ -3,9 +3,9 @@
 use wk_link::item::Session;
 use wk_wire::crypto::SessionKeys;
 
-pub use wk_link::gateways::{Gateways, Life, Void};
+pub use wk_link::gateways::{GatewayIncarnation, Gateways, SessionFilter};
 
 /// Session keys that a gateway reported; `None` if payloads are not encrypted.
-pub fn keys(session: &Session<'_>) -> Option<SessionKeys> {
+pub fn session_keys(session: &Session<'_>) -> Option<SessionKeys> {
     session.encrypted.then(|| SessionKeys::from_bytes([session.aes_key, session.aes_iv].as_flattened())).flatten()
 }

@@ -5,7 +5,7 @@
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use wk_link::sender::{Lost, Poisoned};
+use wk_link::sender::{LostItem, PoisonedItem};
 use wk_link::{Delivery, Handler, Peer, PeerEvent};
 
 /// Event for a pool. `A` is the type of its control calls.
@@ -16,13 +16,13 @@ pub enum Event<A> {
     /// A sender connected or disconnected.
     Peer(Peer, PeerEvent),
     /// Tokens of outgoing items that are settled.
-    Done(Vec<u64>),
+    Settled(Vec<u64>),
     /// Outgoing items whose receiver is permanently gone.
-    Lost(Vec<Lost>),
+    Lost(Vec<LostItem>),
     /// An outgoing item that two receivers were handling when they crashed.
-    Poisoned(Poisoned),
+    Poisoned(PoisonedItem),
     /// A control call.
-    Ask(A),
+    Control(A),
 }
 
 #[derive(Debug)]
@@ -44,13 +44,13 @@ impl<A> Inbox<A> {
         self.wake.notify_one();
     }
 
-    /// Adds tokens of settled items. If the last event in the inbox is also `Done`, the tokens are appended to it.
-    pub fn done(&self, tokens: &[u64]) {
+    /// Adds tokens of settled items. If the last event in the inbox is also `Settled`, the tokens are appended to it.
+    pub fn push_settled(&self, tokens: &[u64]) {
         let mut events = self.events.lock();
-        if let Some(Event::Done(list)) = events.last_mut() {
-            list.extend_from_slice(tokens);
+        if let Some(Event::Settled(last_tokens)) = events.last_mut() {
+            last_tokens.extend_from_slice(tokens);
         } else {
-            events.push(Event::Done(tokens.to_vec()));
+            events.push(Event::Settled(tokens.to_vec()));
         }
         drop(events);
         self.wake.notify_one();
@@ -65,7 +65,7 @@ impl<A> Inbox<A> {
     }
 
     /// Moves all events into `events`, which must be empty. The inbox reuses its memory.
-    pub fn take(&self, events: &mut Vec<Event<A>>) {
+    pub fn drain_into(&self, events: &mut Vec<Event<A>>) {
         debug_assert!(events.is_empty(), "a drain handles everything");
         std::mem::swap(&mut *self.events.lock(), events);
     }
@@ -85,7 +85,7 @@ impl<A: Send + 'static> Handler for Inbox<A> {
         self.push(Event::Items(peer.clone(), items));
     }
 
-    fn peer(&self, peer: &Peer, event: PeerEvent) {
+    fn on_peer_event(&self, peer: &Peer, event: PeerEvent) {
         self.push(Event::Peer(peer.clone(), event));
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! # Structure
 //! - **In**: links ([`wk_link::LinkServer`]) and control calls ([`rpc`]) put events into a pool's [`inbox`].
-//! - **Decide**: [`user::handle`], [`channel::handle`], [`push::handle`] are pure: no sockets, clocks or randomness (key agreement excepted).
-//! - **Out**: the `out` module of a pool sends items and settles received ones. Calls to the cluster are futures of the pool's one task
+//! - **Decide**: [`user::handler`], [`channel::handler`], [`push::handler`] are pure: no sockets, clocks or randomness (key agreement excepted).
+//! - **Out**: the `output` module of a pool sends items and settles received ones. Calls to the cluster are futures of the pool's one task
 //!   ([`pool`]).
 //!
 //! # Invariants

@@ -4,83 +4,82 @@ use slab::Slab;
 use wk_proto::cluster::v1 as pb;
 use wk_types::{MessageId, MessageSeq};
 
-/// Whether a message that may be a repetition is already stored.
+/// Whether a message that may be a duplicate is already stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stored {
+pub enum DedupState {
     /// No query needed: a first attempt without hooks, or a message that is never stored.
-    New,
-    /// The answer of the cluster is outstanding.
-    Asked,
-    /// The message is not stored.
-    No,
+    NotNeeded,
+    /// The response of the cluster is outstanding.
+    Pending,
+    NotStored,
     /// The message is stored under this id and sequence.
-    Yes(MessageId, MessageSeq),
+    Stored(MessageId, MessageSeq),
 }
 
-/// Queries of a pool. `A` identifies what needs the answer.
+/// Queries of a pool. `A` identifies what needs the response.
 #[derive(Debug)]
 pub struct Lookups<A> {
     /// Queries for the next request.
-    wanted: Vec<(A, pb::Query)>,
+    queued: Vec<(A, pb::Query)>,
     /// Failed queries. The next tick retries them.
-    again: Vec<(A, pb::Query)>,
+    to_retry: Vec<(A, pb::Query)>,
     /// Queries of each request in flight.
-    loads: Slab<Vec<(A, pb::Query)>>,
+    in_flight: Slab<Vec<(A, pb::Query)>>,
 }
 
 impl<A> Default for Lookups<A> {
     fn default() -> Self {
-        Self { wanted: Vec::new(), again: Vec::new(), loads: Slab::new() }
+        Self { queued: Vec::new(), to_retry: Vec::new(), in_flight: Slab::new() }
     }
 }
 
 impl<A> Lookups<A> {
     /// Adds a query to the next request.
-    pub fn want(&mut self, asked: A, query: pb::Query) {
-        self.wanted.push((asked, query));
+    pub fn enqueue(&mut self, context: A, query: pb::Query) {
+        self.queued.push((context, query));
     }
 
-    /// Returns the next request with its number and at most `max` queries; `None` if there are no queries.
-    pub fn request(&mut self, max: usize) -> Option<(usize, Vec<pb::Query>)> {
-        if self.wanted.is_empty() {
+    /// Returns the next request with its id and at most `max` queries; `None` if there are no queries.
+    pub fn next_request(&mut self, max: usize) -> Option<(usize, Vec<pb::Query>)> {
+        if self.queued.is_empty() {
             return None;
         }
-        let rest = self.wanted.split_off(self.wanted.len().min(max));
-        let wanted = std::mem::replace(&mut self.wanted, rest);
-        let queries = wanted.iter().map(|(_, query)| query.clone()).collect();
-        Some((self.loads.insert(wanted), queries))
+        let rest = self.queued.split_off(self.queued.len().min(max));
+        let queued = std::mem::replace(&mut self.queued, rest);
+        let queries = queued.iter().map(|(_, query)| query.clone()).collect();
+        Some((self.in_flight.insert(queued), queries))
     }
 
-    /// Returns the queries of a request with their answers. `None` if the number is unknown, or if the whole request failed and will be retried.
-    pub fn answered(
+    /// Returns the queries of a request with their responses. `None` if the id is unknown, or if the whole request failed and will be retried.
+    pub fn complete(
         &mut self,
-        load: usize,
-        answers: Option<Vec<pb::Answer>>,
+        request_id: usize,
+        responses: Option<Vec<pb::Answer>>,
     ) -> Option<impl ExactSizeIterator<Item = ((A, pb::Query), pb::Answer)> + use<A>> {
-        let asked = self.loads.try_remove(load)?;
-        let Some(answers) = answers.filter(|a| a.len() == asked.len()) else {
-            self.again.extend(asked);
+        let queries = self.in_flight.try_remove(request_id)?;
+        let Some(responses) = responses.filter(|list| list.len() == queries.len()) else {
+            self.to_retry.extend(queries);
             return None;
         };
-        Some(asked.into_iter().zip(answers))
+        Some(queries.into_iter().zip(responses))
     }
 
     /// Keeps a query for a retry.
-    pub fn failed(&mut self, asked: A, query: pb::Query) {
-        self.again.push((asked, query));
+    pub fn retry_later(&mut self, context: A, query: pb::Query) {
+        self.to_retry.push((context, query));
     }
 
-    /// Queues failed queries for the next request. `renew` may update the `A` of each query first.
-    pub fn ask_again(&mut self, mut renew: impl FnMut(&mut A)) {
-        for (mut asked, query) in std::mem::take(&mut self.again) {
-            renew(&mut asked);
-            self.wanted.push((asked, query));
+    /// Queues failed queries for the next request. `refresh` may update the `A` of each query first.
+    pub fn requeue_failed(&mut self, mut refresh: impl FnMut(&mut A)) {
+        for (mut context, query) in std::mem::take(&mut self.to_retry) {
+            refresh(&mut context);
+            self.queued.push((context, query));
         }
     }
 
-    /// True while an answer is outstanding or a query has failed.
-    pub fn are_open(&self) -> bool {
-        !self.again.is_empty() || !self.loads.is_empty()
+    /// True while a response is outstanding or a query has failed.
+    pub fn has_outstanding(&self) -> bool {
+        !self.to_retry.is_empty() || !self.in_flight.is_empty()
     }
 }
 
@@ -89,19 +88,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_fails_is_asked_again_behind_what_waits() {
+    fn failed_queries_are_retried_after_queued_ones() {
         let mut lookups = Lookups::default();
-        for asked in 1..=3 {
-            lookups.want(asked, pb::Query::default());
+        for context in 1..=3 {
+            lookups.enqueue(context, pb::Query::default());
         }
-        let (load, queries) = lookups.request(2).expect("three are wanted");
+        let (request_id, queries) = lookups.next_request(2).expect("three are wanted");
         assert_eq!(queries.len(), 2);
-        assert!(lookups.answered(load, Some(vec![pb::Answer::default()])).is_none(), "an answer is missing");
-        assert!(lookups.answered(load, None).is_none() && lookups.are_open());
-        lookups.ask_again(|asked| *asked += 10);
-        let (load, _) = lookups.request(9).expect("all three");
-        let answers = lookups.answered(load, Some(vec![pb::Answer::default(); 3])).expect("as many as were asked");
-        assert_eq!(answers.map(|((asked, _), _)| asked).collect::<Vec<_>>(), [3, 11, 12]);
-        assert!(!lookups.are_open() && lookups.request(9).is_none());
+        assert!(lookups.complete(request_id, Some(vec![pb::Answer::default()])).is_none(), "an answer is missing");
+        assert!(lookups.complete(request_id, None).is_none() && lookups.has_outstanding());
+        lookups.requeue_failed(|context| *context += 10);
+        let (request_id, _) = lookups.next_request(9).expect("all three");
+        let responses = lookups.complete(request_id, Some(vec![pb::Answer::default(); 3])).expect("as many as were asked");
+        assert_eq!(responses.map(|((context, _), _)| context).collect::<Vec<_>>(), [3, 11, 12]);
+        assert!(!lookups.has_outstanding() && lookups.next_request(9).is_none());
     }
 }

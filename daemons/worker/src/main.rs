@@ -11,13 +11,13 @@ use wk_worker::service;
 #[command(name = "wk-worker", version)]
 struct Cli {
     /// Pools of this process: user, channel, push. The first one names the process.
-    #[arg(long, required = true, value_delimiter = ',', value_parser = pool)]
+    #[arg(long, required = true, value_delimiter = ',', value_parser = parse_pool)]
     pool: Vec<Pool>,
     #[command(flatten)]
     args: wk_lifecycle::Args,
 }
 
-fn pool(name: &str) -> Result<Pool, String> {
+fn parse_pool(name: &str) -> Result<Pool, String> {
     name.parse().map_err(|e| format!("{e}"))
 }
 
@@ -25,7 +25,7 @@ fn main() -> ExitCode {
     wk_lifecycle::with_cli(|cli: Cli| {
         let pools = service::distinct(&cli.pool);
         wk_lifecycle::run(service::spec(&pools), &cli.args, |context| {
-            wk_lifecycle::at_home(context, |context| service::run(context, pools))
+            wk_lifecycle::run_on_serving_node(context, |context| service::run(context, pools))
         })
     })
 }

@@ -2,8 +2,8 @@
 //! answers it.
 
 use wk_link::Position;
-use wk_link::gateways::Life;
-use wk_types::{Daemon, Incarnation, Place};
+use wk_link::gateways::GatewayIncarnation;
+use wk_types::{Daemon, Incarnation, ProcessAddr};
 
 /// Bits of a position. 2^48 items per link last 89 years at 100,000 a second.
 const POSITION_BITS: u32 = 48;
@@ -50,14 +50,14 @@ pub struct Sender {
     pub id: PeerId,
     /// Kind of daemon.
     pub daemon: Daemon,
-    pub place: Place,
+    pub place: ProcessAddr,
     pub incarnation: Incarnation,
 }
 
 impl Sender {
-    /// Identity of this sender as a gateway process: its place and incarnation.
-    pub fn life(&self) -> Life {
-        Life { place: self.place, incarnation: self.incarnation }
+    /// Identity of this sender as a gateway process: its address and incarnation.
+    pub fn gateway_incarnation(&self) -> GatewayIncarnation {
+        GatewayIncarnation { addr: self.place, incarnation: self.incarnation }
     }
 }
 

@@ -1,5 +1,5 @@
 //! Event loop shared by all pools. Each round waits for events, takes all of them from the inbox, lets the pool decide, and acknowledges epochs of
-//! the node table. Each pool implements [`Decisions`].
+//! the node table. Each pool implements [`PoolHandler`].
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -10,67 +10,67 @@ use futures_util::stream::FuturesUnordered;
 use tokio::task::yield_now;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
-use wk_link::sender::{Lost, Poisoned};
+use wk_link::sender::{LostItem, PoisonedItem};
 use wk_link::{Delivery, Kind, PeerEvent};
-use wk_rpc::{Part, Table, TableWatch};
+use wk_rpc::{EpochAcker, Table, TableWatch};
 use wk_telemetry::IntCounter;
 
 use crate::clock::now;
 use crate::inbox::{Event, Inbox};
-use crate::limits::{DRAIN_MAX, TICK};
+use crate::limits::{DRAIN_TIMEOUT, TICK_INTERVAL};
 use crate::origin::{Now, Origin, Sender};
 use crate::peers::Peers;
-use crate::state::State;
+use crate::state::PoolState;
 
 /// Calls of a pool to the cluster that are in flight.
 pub type Calls<R> = FuturesUnordered<BoxFuture<'static, R>>;
 
 /// Callbacks of a pool. None of them waits.
-pub trait Decisions: Send + 'static {
+pub trait PoolHandler: Send + 'static {
     /// Control calls.
-    type Ask: Debug + Send + 'static;
+    type Control: Debug + Send + 'static;
     /// Replies to calls to the cluster.
     type Reply: Send + 'static;
 
     /// Senders of the pool.
     fn peers(&mut self) -> &mut Peers;
-    /// Handles a new node table; `before` is the previous one.
-    fn table(&mut self, table: &Table, before: &Table, now: Now);
+    /// Handles a new node table; `previous` is the previous one.
+    fn on_table(&mut self, table: &Table, previous: &Table, now: Now);
     /// True for items that complete work in progress. A draining pool still accepts them.
-    fn finishes(kind: Kind) -> bool {
+    fn accepts_in_drain(kind: Kind) -> bool {
         let _ = kind;
         false
     }
     /// Handles the first contact with a new incarnation of a sender.
-    fn met(&mut self, sender: Sender);
+    fn on_new_sender(&mut self, sender: Sender);
     /// Handles one received item.
-    fn deliver(&mut self, sender: Sender, item: Delivery, now: Now);
+    fn on_item(&mut self, sender: Sender, item: Delivery, now: Now);
     /// Handles tokens of outgoing items that are settled.
-    fn done(&mut self, tokens: &[u64]);
+    fn on_settled(&mut self, tokens: &[u64]);
     /// Handles outgoing items whose receiver is permanently gone.
-    fn lost(&mut self, lost: Vec<Lost>) {
-        self.done(&lost.iter().map(|item| item.token).collect::<Vec<_>>());
+    fn on_lost(&mut self, lost_item: Vec<LostItem>) {
+        self.on_settled(&lost_item.iter().map(|item| item.token).collect::<Vec<_>>());
     }
     /// Handles an outgoing item that two receivers were handling when they crashed.
-    fn poisoned(&mut self, item: &Poisoned);
+    fn on_poisoned(&mut self, item: &PoisonedItem);
     /// Handles a control call.
-    fn ask(&mut self, ask: Self::Ask, now: Now);
+    fn on_control(&mut self, call: Self::Control, now: Now);
     /// Handles a reply of the cluster.
-    fn reply(&mut self, reply: Self::Reply, now: Now);
-    /// Runs every [`TICK`].
-    fn tick(&mut self, now: Now);
+    fn on_reply(&mut self, reply: Self::Reply, now: Now);
+    /// Runs every [`TICK_INTERVAL`].
+    fn on_tick(&mut self, now: Now);
     /// Saves batched state at once, because a sender is lost or this process is about to end.
     fn save_now(&mut self) {}
     /// Sends the output of all events that were handled in this round.
     fn flush(&mut self, calls: &Calls<Self::Reply>, now: Now);
     /// True if the last flush stopped early to give other tasks of the process a turn.
-    fn goes_on(&self) -> bool {
+    fn has_more_work(&self) -> bool {
         false
     }
     /// True when the pool can serve requests.
     fn is_ready(&self) -> bool;
     /// True when the pool has finished all work that `table` requires before buckets move.
-    fn has_let_go(&self, table: &Table) -> bool;
+    fn can_ack_epoch(&self, table: &Table) -> bool;
     /// True when no work is left that a graceful stop has to wait for.
     fn is_idle(&self) -> bool;
     /// Last step of a graceful stop.
@@ -81,99 +81,99 @@ pub trait Decisions: Send + 'static {
 
 /// State of a pool's task.
 #[derive(Debug)]
-pub struct Task<P: Decisions> {
+pub struct PoolTask<P: PoolHandler> {
     /// Acknowledges epochs of the node table for this pool.
-    pub part: Part,
-    pub inbox: Arc<Inbox<P::Ask>>,
+    pub epoch_acker: EpochAcker,
+    pub inbox: Arc<Inbox<P::Control>>,
     pub table: TableWatch,
     /// Readiness and counts, read by the process.
-    pub state: Arc<State>,
+    pub state: Arc<PoolState>,
     /// Counts received items.
-    pub items: IntCounter,
+    pub items_total: IntCounter,
     /// Counts outgoing items that crashed two receivers.
-    pub poisoned: IntCounter,
+    pub poisoned_total: IntCounter,
     pub pool: P,
 }
 
-impl<P: Decisions> Task<P> {
-    /// Runs until `stop`, then drains: waits until the work in progress is done, at most [`DRAIN_MAX`]. Items that are not done by then stay
+impl<P: PoolHandler> PoolTask<P> {
+    /// Runs until `stop`, then drains: waits until the work in progress is done, at most [`DRAIN_TIMEOUT`]. Items that are not done by then stay
     /// unsettled and are replayed after the restart.
     pub async fn run(mut self, stop: CancellationToken) {
         let mut calls = Calls::new();
         let mut events = Vec::new();
-        let mut tick = tokio::time::interval(TICK);
+        let mut tick = tokio::time::interval(TICK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut draining = None;
-        let (mut table, mut acked) = (self.take_table(&Table::default()), 0);
+        let mut drain_deadline = None;
+        let (mut table, mut acked_epoch) = (self.apply_table(&Table::default()), 0);
         loop {
             // Cancel safe: waiting takes nothing out of any queue; a finished call is returned by the same poll that removes it.
             tokio::select! {
                 () = self.inbox.wait() => {}
-                () = yield_now(), if self.pool.goes_on() => {}
-                Some(reply) = calls.next(), if !calls.is_empty() => self.pool.reply(reply, now()),
-                _ = tick.tick() => self.pool.tick(now()),
-                _ = self.table.changed() => table = self.take_table(&table),
-                () = stop.cancelled(), if draining.is_none() => {
-                    draining = Some(Instant::now() + DRAIN_MAX);
+                () = yield_now(), if self.pool.has_more_work() => {}
+                Some(reply) = calls.next(), if !calls.is_empty() => self.pool.on_reply(reply, now()),
+                _ = tick.tick() => self.pool.on_tick(now()),
+                _ = self.table.changed() => table = self.apply_table(&table),
+                () = stop.cancelled(), if drain_deadline.is_none() => {
+                    drain_deadline = Some(Instant::now() + DRAIN_TIMEOUT);
                     self.pool.save_now();
                 }
             }
-            self.inbox.take(&mut events);
-            let at = now();
+            self.inbox.drain_into(&mut events);
+            let round_time = now();
             for mut event in events.drain(..) {
-                if draining.is_some()
+                if drain_deadline.is_some()
                     && let Event::Items(_, items) = &mut event
                 {
                     // Accept nothing new: it is replayed after the restart, in order.
-                    items.retain(|item| P::finishes(item.kind));
+                    items.retain(|item| P::accepts_in_drain(item.kind));
                 }
-                self.event(event, at);
+                self.dispatch(event, round_time);
             }
-            self.pool.flush(&calls, at);
+            self.pool.flush(&calls, round_time);
             self.state.set_ready(self.pool.is_ready());
-            if acked != table.epoch && self.pool.has_let_go(&table) {
-                acked = table.epoch;
-                self.part.ack_epoch(acked);
+            if acked_epoch != table.epoch && self.pool.can_ack_epoch(&table) {
+                acked_epoch = table.epoch;
+                self.epoch_acker.ack_epoch(acked_epoch);
             }
-            if draining.is_some_and(|until| self.pool.is_idle() || Instant::now() >= until) {
+            if drain_deadline.is_some_and(|deadline| self.pool.is_idle() || Instant::now() >= deadline) {
                 break;
             }
         }
         self.pool.finish().await;
-        self.pool.peers().drained();
+        self.pool.peers().mark_drained();
     }
 
-    fn take_table(&mut self, before: &Table) -> Arc<Table> {
+    fn apply_table(&mut self, previous: &Table) -> Arc<Table> {
         let table = self.table.get();
-        self.pool.table(&table, before, now());
+        self.pool.on_table(&table, previous, now());
         table
     }
 
-    fn event(&mut self, event: Event<P::Ask>, at: Now) {
+    fn dispatch(&mut self, event: Event<P::Control>, now: Now) {
         match event {
-            Event::Items(peer, items) => {
-                let sender = self.pool.peers().meet(&peer);
-                self.items.inc_by(u64::try_from(items.len()).unwrap_or(0));
-                for item in items {
-                    self.pool.peers().begin(Origin::new(sender.id, item.position), item.replay);
-                    self.pool.deliver(sender, item, at);
+            Event::Items(peer, items_total) => {
+                let sender = self.pool.peers().register(&peer);
+                self.items_total.inc_by(u64::try_from(items_total.len()).unwrap_or(0));
+                for item in items_total {
+                    self.pool.peers().begin_item(Origin::new(sender.id, item.position), item.replay);
+                    self.pool.on_item(sender, item, now);
                 }
-                self.pool.peers().rest();
+                self.pool.peers().end_item();
             }
-            Event::Peer(peer, PeerEvent::Up { fresh: true }) => {
-                let sender = self.pool.peers().meet(&peer);
-                self.pool.met(sender);
+            Event::Peer(peer, PeerEvent::Connected { is_first_stream: true }) => {
+                let sender = self.pool.peers().register(&peer);
+                self.pool.on_new_sender(sender);
             }
-            Event::Peer(peer, PeerEvent::Gone) => self.pool.peers().gone(&peer),
-            Event::Peer(_, PeerEvent::Lost) => self.pool.save_now(),
+            Event::Peer(peer, PeerEvent::Removed) => self.pool.peers().remove(&peer),
+            Event::Peer(_, PeerEvent::Disconnected) => self.pool.save_now(),
             Event::Peer(..) => {}
-            Event::Done(tokens) => self.pool.done(&tokens),
-            Event::Lost(items) => self.pool.lost(items),
+            Event::Settled(tokens) => self.pool.on_settled(&tokens),
+            Event::Lost(items_total) => self.pool.on_lost(items_total),
             Event::Poisoned(item) => {
-                self.poisoned.inc();
-                self.pool.poisoned(&item);
+                self.poisoned_total.inc();
+                self.pool.on_poisoned(&item);
             }
-            Event::Ask(ask) => self.pool.ask(ask, at),
+            Event::Control(call) => self.pool.on_control(call, now),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Pool `push`: owns receivers. It sends RECVs to their connections, resends them until the RECVACK, and reports offline users.
 //!
-//! Modules: [`pool`] receives events, [`handle`] decides, [`out`] sends, [`cache`] holds sessions. [`recv`] builds RECVs, [`frames`] shares them
-//! between connections, [`retry`] keeps them until their RECVACK. [`late`] holds items for gateways of other nodes whose links are full, [`commands`]
+//! Modules: [`pool`] receives events, [`handler`] decides, [`output`] sends, [`sessions`] holds sessions. [`recv`] builds RECVs, [`frames`] shares them
+//! between connections, [`retry`] keeps them until their RECVACK. [`backlog`] holds items for gateways of other nodes whose links are full, [`command_acks`]
 //! records which commands a user has confirmed.
 //!
 //! Invariants
@@ -9,15 +9,15 @@
 //! - No Deliver is handled before the sessions of every live gateway are known, so that no online user is treated as offline.
 //! - RECVs of one channel reach a connection in the order of the Delivers. A message id reaches a connection once, not counting resends.
 
-pub mod cache;
-pub mod commands;
-mod edited;
+pub mod backlog;
+pub mod command_acks;
+mod edit_events;
 mod event;
 pub mod frames;
-pub mod handle;
-pub mod late;
-pub mod left;
-pub mod out;
+pub mod handler;
+pub mod missed;
+pub mod output;
 pub mod pool;
 pub mod recv;
 pub mod retry;
+pub mod sessions;

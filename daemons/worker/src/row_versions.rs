@@ -2,7 +2,7 @@
 
 use wk_types::Bucket;
 
-use crate::limits::ROW_VERSIONS;
+use crate::limits::ROW_VERSION_COUNTERS;
 
 /// Version for each group of users. Every change of a row in the group raises it.
 #[derive(Debug)]
@@ -10,31 +10,31 @@ pub struct RowVersions(Box<[u32]>);
 
 impl Default for RowVersions {
     fn default() -> Self {
-        Self(vec![0; ROW_VERSIONS].into())
+        Self(vec![0; ROW_VERSION_COUNTERS].into())
     }
 }
 
 impl RowVersions {
     /// Current version of a user's rows.
-    pub fn of(&self, uid: &str) -> u32 {
-        self.0.get(place(uid)).copied().unwrap_or(0)
+    pub fn get(&self, uid: &str) -> u32 {
+        self.0.get(counter_index(uid)).copied().unwrap_or(0)
     }
 
-    /// Notes a change of this user's rows.
-    pub fn raise(&mut self, uid: &str) {
-        if let Some(version) = self.0.get_mut(place(uid)) {
+    /// Records a change of this user's rows.
+    pub fn bump(&mut self, uid: &str) {
+        if let Some(version) = self.0.get_mut(counter_index(uid)) {
             *version = version.wrapping_add(1);
         }
     }
 
-    /// Notes that rows of any user may have changed.
-    pub fn raise_all(&mut self) {
+    /// Records that rows of any user may have changed.
+    pub fn bump_all(&mut self) {
         for version in &mut self.0 {
             *version = version.wrapping_add(1);
         }
     }
 }
 
-fn place(uid: &str) -> usize {
-    usize::from(Bucket::of(uid).index()) & (ROW_VERSIONS - 1)
+fn counter_index(uid: &str) -> usize {
+    usize::from(Bucket::for_key(uid).index()) & (ROW_VERSION_COUNTERS - 1)
 }

@@ -14,27 +14,29 @@ use wk_rpc::status::with_code;
 use wk_rpc::{CallError, TableWatch};
 use wk_types::{Bucket, ChannelType, InstanceName};
 
-use crate::conversations::cluster::Cluster;
+use crate::conversations::cluster::ClusterClient;
 
-/// Pause between attempts of a change.
-pub(crate) const PAUSE: Duration = Duration::from_millis(50);
+/// Delay between attempts of a change.
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Refuses a key that another worker owns.
-pub(crate) fn check_owner(table: &TableWatch, me: InstanceName, bucket: Bucket) -> Result<(), Status> {
-    match table.get().owner(me.daemon, bucket) {
-        Some(owner) if owner == me.place() => Ok(()),
-        Some(owner) => Err(with_code(Code::Fenced, format!("{}@{owner} owns this key", me.daemon))),
+pub(crate) fn check_owner(table: &TableWatch, instance: InstanceName, bucket: Bucket) -> Result<(), Status> {
+    match table.get().owner(instance.daemon, bucket) {
+        Some(owner) if owner == instance.process_addr() => Ok(()),
+        Some(owner) => Err(with_code(Code::Fenced, format!("{}@{owner} owns this key", instance.daemon))),
         None => Err(with_code(Code::NotReady, "no node table yet")),
     }
 }
 
-/// Proposes a change, and retries it until it succeeds or the deadline `until` has passed. An attempt with an unknown outcome is repeated unchanged,
+/// Proposes a change, and retries it until it succeeds or the deadline `deadline` has passed. An attempt with an unknown outcome is repeated unchanged,
 /// because every command is idempotent.
-pub(crate) async fn propose(cluster: &impl Cluster, commands: Vec<Command>, until: Instant) -> Result<u64, Status> {
+pub(crate) async fn propose(cluster_client: &impl ClusterClient, commands: Vec<Command>, deadline: Instant) -> Result<u64, Status> {
     loop {
-        match cluster.propose(commands.clone()).await {
+        match cluster_client.propose(commands.clone()).await {
             Ok(index) => return Ok(index),
-            Err(err) if err.retryable() && Instant::now() + PAUSE < until => tokio::time::sleep(err.retry_after().max(PAUSE)).await,
+            Err(err) if err.is_retryable() && Instant::now() + RETRY_DELAY < deadline => {
+                tokio::time::sleep(err.retry_after().max(RETRY_DELAY)).await
+            }
             Err(err) => return Err(to_status(&err)),
         }
     }
@@ -45,23 +47,23 @@ pub(crate) fn to_status(err: &CallError) -> Status {
 }
 
 /// Error of a call to a pool that has ended. The caller finds the next owner in the node table.
-pub(crate) fn ended() -> Status {
+pub(crate) fn stopping_error() -> Status {
     with_code(Code::NotReady, "the worker is stopping")
 }
 
 /// Returns the routing id of a change. All its commands must have the same one.
 pub(crate) fn routing_id(commands: &[Command]) -> Result<&str, Status> {
     let first = commands.first().ok_or_else(|| with_code(Code::Rejected, "no commands"))?;
-    let same = commands.iter().all(|c| c.routing_id == first.routing_id);
-    if same { Ok(&first.routing_id) } else { Err(with_code(Code::Rejected, "commands of several routing ids")) }
+    let all_same = commands.iter().all(|command| command.routing_id == first.routing_id);
+    if all_same { Ok(&first.routing_id) } else { Err(with_code(Code::Rejected, "commands of several routing ids")) }
 }
 
 /// Channel whose rows or lists a command changes.
-pub(crate) fn channel_of(command: &Command) -> Option<(String, ChannelType)> {
+pub(crate) fn affected_channel(command: &Command) -> Option<(String, ChannelType)> {
     use command::Change;
     let list = match command.change.as_ref()? {
-        Change::Put(put) => return row(put.key.as_ref()?),
-        Change::Delete(key) => return row(key),
+        Change::Put(put) => return row_channel(put.key.as_ref()?),
+        Change::Delete(key) => return row_channel(key),
         Change::Add(change) | Change::Remove(change) => change.list.as_ref()?,
         Change::Clear(list) => list,
         // These are not cached.
@@ -70,14 +72,14 @@ pub(crate) fn channel_of(command: &Command) -> Option<(String, ChannelType)> {
         Change::Spool(_) | Change::Unspool(_) | Change::DeadLetter(_) | Change::RemoveDead(_) => return None,
     };
     let channel = list.channel.as_ref()?;
-    Some((channel.id.clone(), kind(channel.r#type)))
+    Some((channel.id.clone(), channel_type(channel.r#type)))
 }
 
-fn row(key: &wk_proto::cluster::v1::RowKey) -> Option<(String, ChannelType)> {
+fn row_channel(key: &wk_proto::cluster::v1::RowKey) -> Option<(String, ChannelType)> {
     let is_info = key.table() == wk_proto::cluster::v1::Table::ChannelInfo;
-    is_info.then(|| (key.id.clone(), kind(key.sub)))
+    is_info.then(|| (key.id.clone(), channel_type(key.sub)))
 }
 
-fn kind(number: u32) -> ChannelType {
-    ChannelType(u8::try_from(number).unwrap_or(0))
+fn channel_type(value: u32) -> ChannelType {
+    ChannelType(u8::try_from(value).unwrap_or(0))
 }

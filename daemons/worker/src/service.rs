@@ -14,65 +14,66 @@ use tonic::service::Routes;
 use wk_config::events::{MSG_OFFLINE, USER_ONLINE_STATUS};
 use wk_config::{Env, Mode};
 use wk_journal::spool::Spool;
-use wk_lifecycle::{Context, Exit, Failure, Hook, InFlight, LastEnd, Spec};
+use wk_lifecycle::{Context, DaemonSpec, Exit, Failure, Hook, InFlight, LastExit};
 use wk_link::ring::Window;
 use wk_link::sender::{OnDone, OnLost, OnPoison};
-use wk_link::{BlackBox, LinkHooks, LinkServer, LinkSet, LinkSetConfig, Past, Quarantine};
+use wk_link::{BlackBox, LinkHooks, LinkServer, LinkSet, LinkSetConfig, PreviousExit, Quarantine};
 use wk_proto::worker::v1::channel_admin_server::ChannelAdminServer;
 use wk_proto::worker::v1::user_admin_server::UserAdminServer;
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
-use wk_rpc::{ClusterData, ServeOptions, TableWatch};
+use wk_rpc::{ClusterDataClient, ServeOptions, TableWatch};
 use wk_telemetry::IntCounter;
 use wk_types::{Daemon, Incarnation, InstanceName, NodeId, Pool};
 
-use crate::channel::calls::Caller;
-use crate::channel::handle::Channels;
+use crate::channel::calls::ClusterCaller;
+use crate::channel::handler::ChannelWorker;
 use crate::channel::pool::ChannelPool;
-use crate::channel::stream::handle::Streams;
-use crate::conversations::ledger::Ledger;
-use crate::conversations::rebuild::Rebuild;
+use crate::channel::stream::handler::Streams;
+use crate::conversations::pending_updates::PendingUpdates;
+use crate::conversations::rebuild::RebuildJob;
 use crate::fault::{self, Bug, Fault};
 use crate::inbox::{Event, Inbox};
 use crate::lazy_links::LazyLinks;
-use crate::limits::{GATEWAY_BYTES_MAX, OUTCOMES_READ_WITHIN};
+use crate::limits::{GATEWAY_QUEUE_BYTES_MAX, LINK_CLOSE_TIMEOUT};
 use crate::metrics::{ChannelMetrics, PushMetrics, UserMetrics};
-use crate::notices::Notices;
+use crate::notices::NoticeSender;
 use crate::peers::Peers;
-use crate::pool::{Decisions, Task};
-use crate::push::handle::Push;
+use crate::pool::{PoolHandler, PoolTask};
+use crate::push::handler::PushWorker;
 use crate::push::pool::PushPool;
-use crate::rpc::changes::Changes;
+use crate::rpc::changes::ChangeTracker;
 use crate::rpc::channel_admin::ChannelAdminService;
 use crate::rpc::user_admin::UserAdminService;
-use crate::state::State;
-use crate::user::handle::Users;
-use crate::user::news::News;
+use crate::state::PoolState;
+use crate::user::handler::UserWorker;
+use crate::user::online_file::{OnlineEntry, OnlineFile};
+use crate::user::online_reporter::OnlineReporter;
 use crate::user::pool::UserPool;
-use crate::user::roll::{Roll, Seen};
 use crate::{channel, config, push, user};
 
 /// Health components of each pool: its links, and the state that it needs before it can serve.
-const USER: [&str; 2] = ["wk.worker.user.events", "wk.worker.user.presence"];
-const CHANNEL: [&str; 2] = ["wk.worker.channel.events", "wk.worker.channel.cursors"];
-const PUSH: [&str; 2] = ["wk.worker.push.events", "wk.worker.push.sessions"];
+const USER_COMPONENTS: [&str; 2] = ["wk.worker.user.events", "wk.worker.user.presence"];
+const CHANNEL_COMPONENTS: [&str; 2] = ["wk.worker.channel.events", "wk.worker.channel.cursors"];
+const PUSH_COMPONENTS: [&str; 2] = ["wk.worker.push.events", "wk.worker.push.sessions"];
 /// Components of a process with several pools.
-const ALL: [&str; 6] = [USER[0], USER[1], CHANNEL[0], CHANNEL[1], PUSH[0], PUSH[1]];
+const ALL_COMPONENTS: [&str; 6] =
+    [USER_COMPONENTS[0], USER_COMPONENTS[1], CHANNEL_COMPONENTS[0], CHANNEL_COMPONENTS[1], PUSH_COMPONENTS[0], PUSH_COMPONENTS[1]];
 
 /// Describes the process, which is named after its first pool.
-pub fn spec(pools: &[Pool]) -> Spec {
+pub fn spec(pools: &[Pool]) -> DaemonSpec {
     let first = pools.first().copied().unwrap_or(Pool::User);
     let components: &'static [&'static str] = match pools {
         [_] => components(first),
-        _ => &ALL,
+        _ => &ALL_COMPONENTS,
     };
-    Spec { daemon: Daemon::Worker(first), components }
+    DaemonSpec { daemon: Daemon::Worker(first), components }
 }
 
 fn components(pool: Pool) -> &'static [&'static str; 2] {
     match pool {
-        Pool::User => &USER,
-        Pool::Channel => &CHANNEL,
-        Pool::Push => &PUSH,
+        Pool::User => &USER_COMPONENTS,
+        Pool::Channel => &CHANNEL_COMPONENTS,
+        Pool::Push => &PUSH_COMPONENTS,
     }
 }
 
@@ -90,13 +91,13 @@ pub fn distinct(pools: &[Pool]) -> Vec<Pool> {
 
 /// Shared parts that every pool of the process needs.
 #[derive(Debug, Clone)]
-pub struct Base {
+pub struct WorkerContext {
     /// Incarnation of this process.
     pub incarnation: Incarnation,
     /// Number of starts of this slot, as the supervisor counts them.
     pub generation: u64,
     pub table: TableWatch,
-    pub cluster: ClusterData,
+    pub cluster: ClusterDataClient,
     /// Tasks of the links and pools.
     pub tasks: TaskTracker,
     /// Stops the links, after the pools.
@@ -108,8 +109,8 @@ pub struct Base {
     /// Send window of each outgoing link.
     pub window: Window,
     /// Folder of the black boxes: files that record which item was being handled at a crash. `None`: nothing is recorded.
-    pub black_boxes: Option<PathBuf>,
-    /// Value of [`fault::ENV`] if fault injection is allowed.
+    pub black_box_dir: Option<PathBuf>,
+    /// Value of [`fault::ABORT_PAYLOAD_ENV`] if fault injection is allowed.
     pub fault: Option<String>,
     /// Fixed bug that a test has enabled again.
     pub bug: Option<Bug>,
@@ -119,23 +120,23 @@ pub struct Base {
 
 /// A running pool.
 #[derive(Debug)]
-pub struct Started {
-    pub me: InstanceName,
+pub struct RunningPool {
+    pub instance: InstanceName,
     /// Its gRPC services for other daemons.
     pub routes: Routes,
     /// Its incoming links.
     pub links: LinkServer,
-    pub state: Arc<State>,
+    pub state: Arc<PoolState>,
     /// Completes when the pool has drained.
     pub task: JoinHandle<()>,
 }
 
-impl Base {
+impl WorkerContext {
     pub fn new(context: &Context) -> Self {
         let config = Arc::clone(context.config());
-        let env = Env::process();
-        let switch = |name| env.get(name).filter(|_| config.mode == Mode::Test);
-        let (fault, bug) = (switch(fault::ENV).map(str::to_owned), switch(fault::BUG_ENV).and_then(Bug::parse));
+        let env = Env::from_process();
+        let test_var = |name| env.get(name).filter(|_| config.mode == Mode::Test);
+        let (fault, bug) = (test_var(fault::ABORT_PAYLOAD_ENV).map(str::to_owned), test_var(fault::BUG_ENV).and_then(Bug::parse));
         Self {
             incarnation: context.incarnation(),
             generation: context.generation(),
@@ -148,7 +149,7 @@ impl Base {
             config,
             fault,
             bug,
-            black_boxes: Some(context.runtime_dir().join("boxes")),
+            black_box_dir: Some(context.runtime_dir().join("boxes")),
             context: Some(context.clone()),
         }
     }
@@ -158,54 +159,62 @@ impl Base {
     }
 
     /// Opens the black box of an instance, and reads how the previous process ended.
-    fn black_box(&self, me: InstanceName) -> (BlackBox, Past) {
-        let opened = self.black_boxes.as_ref().map(|folder| BlackBox::open(&folder.join(me.to_string())));
+    fn open_black_box(&self, instance: InstanceName) -> (BlackBox, PreviousExit) {
+        let opened = self.black_box_dir.as_ref().map(|folder| BlackBox::open(&folder.join(instance.to_string())));
         let opened = opened.transpose().inspect_err(|err| tracing::warn!(%err, "no black box: crashes cannot be traced to an item"));
-        let (black_box, past) = opened.ok().flatten().unwrap_or_default();
-        let killed = self.context.as_ref().is_some_and(|context| context.last_end() == LastEnd::Killed);
-        (black_box, past.or_killed(killed))
+        let (black_box, last_exit) = opened.ok().flatten().unwrap_or_default();
+        let killed = self.context.as_ref().is_some_and(|context| context.last_exit() == LastExit::Killed);
+        (black_box, last_exit.unless_killed(killed))
     }
 
     /// Starts links of one pool to a kind of daemon. Settled, lost and poisoned items are reported to the pool's inbox.
-    fn link<A: Send + 'static>(&self, me: InstanceName, target: Daemon, inbox: &Arc<Inbox<A>>) -> LinkSet {
-        let mut config = LinkSetConfig { window: self.window, ..LinkSetConfig::new(target, me, self.incarnation) };
+    fn start_links<A: Send + 'static>(&self, instance: InstanceName, target: Daemon, inbox: &Arc<Inbox<A>>) -> LinkSet {
+        let mut config = LinkSetConfig { window: self.window, ..LinkSetConfig::new(target, instance, self.incarnation) };
         if target == Daemon::Gateway {
-            config.ring_bytes = GATEWAY_BYTES_MAX;
+            config.ring_bytes_max = GATEWAY_QUEUE_BYTES_MAX;
         }
-        let done = Arc::clone(inbox);
-        let lost = Arc::clone(inbox);
-        let poisoned = Arc::clone(inbox);
-        let on_done: OnDone = Arc::new(move |tokens| done.done(tokens));
-        let on_lost: OnLost = Arc::new(move |items| lost.push(Event::Lost(items)));
-        let on_poison: OnPoison = Arc::new(move |item| poisoned.push(Event::Poisoned(item)));
-        let quarantine = Some(Quarantine::new(&self.config.data_path(), me));
+        let done_inbox = Arc::clone(inbox);
+        let lost_inbox = Arc::clone(inbox);
+        let poison_inbox = Arc::clone(inbox);
+        let on_done: OnDone = Arc::new(move |tokens| done_inbox.push_settled(tokens));
+        let on_lost: OnLost = Arc::new(move |items| lost_inbox.push(Event::Lost(items)));
+        let on_poison: OnPoison = Arc::new(move |item| poison_inbox.push(Event::Poisoned(item)));
+        let quarantine = Some(Quarantine::new(&self.config.data_path(), instance));
         let hooks = LinkHooks { preamble: None, on_done, on_lost: Some(on_lost), quarantine, on_poison };
         LinkSet::start(config, self.table.clone(), hooks, &self.tasks, self.stop_links.clone())
     }
 
     /// Creates the sender for a webhook event; `None` if no endpoint wants the event.
-    fn notices<A: Send + 'static>(&self, me: InstanceName, event: &str, inbox: &Arc<Inbox<A>>) -> Option<Notices> {
+    fn start_notices<A: Send + 'static>(&self, instance: InstanceName, event: &str, inbox: &Arc<Inbox<A>>) -> Option<NoticeSender> {
         let node = NodeId(self.config.cluster.node_id);
-        let endpoints = self.config.webhook.wanted_by(event);
+        let endpoints = self.config.webhook.subscribers(event);
         (!endpoints.is_empty()).then(|| {
             let spool = |endpoint: &&str| Spool::new(self.cluster.clone(), endpoint, event, node, self.incarnation);
             let spools = endpoints.iter().map(spool).collect();
-            let done = Arc::clone(inbox);
-            let (notices, storing) =
-                Notices::new(self.link(me, Daemon::Api, inbox), event, spools, Arc::new(move |tokens| done.done(tokens)));
-            self.tasks.spawn(storing);
-            notices
+            let done_inbox = Arc::clone(inbox);
+            let (notice_sender, spooler) = NoticeSender::new(
+                self.start_links(instance, Daemon::Api, inbox),
+                event,
+                spools,
+                Arc::new(move |tokens| done_inbox.push_settled(tokens)),
+            );
+            self.tasks.spawn(spooler);
+            notice_sender
         })
     }
 
     /// Creates the sender for notices about users who go online or offline, if the backend wants them. Also returns the connections that earlier
     /// processes reported.
-    fn news(&self, me: InstanceName, inbox: &Arc<Inbox<user::pool::Ask>>) -> (Option<News>, Vec<Seen>) {
-        let path = self.config.data_path().join("online").join(me.to_string());
-        match self.notices(me, USER_ONLINE_STATUS, inbox) {
+    fn start_online_reporter(
+        &self,
+        instance: InstanceName,
+        inbox: &Arc<Inbox<user::pool::Control>>,
+    ) -> (Option<OnlineReporter>, Vec<OnlineEntry>) {
+        let path = self.config.data_path().join("online").join(instance.to_string());
+        match self.start_notices(instance, USER_ONLINE_STATUS, inbox) {
             Some(notices) => {
-                let (roll, past) = Roll::open(path);
-                (Some(News::new(notices, roll)), past)
+                let (online_file, reported) = OnlineFile::open(path);
+                (Some(OnlineReporter::new(notices, online_file)), reported)
             }
             None => {
                 // Remove the file of reported connections. It would be out of date if these notices are switched on again later.
@@ -220,68 +229,77 @@ impl Base {
     }
 
     /// Runs a background task until the pool begins to drain. The next process continues with the rest of the work.
-    fn until_stop(&self, task: impl Future<Output = ()> + Send + 'static) {
+    fn spawn_until_stop(&self, task: impl Future<Output = ()> + Send + 'static) {
         let stop = self.stop.clone();
         self.tasks.spawn(async move { stop.run_until_cancelled(task).await });
     }
 
-    /// Starts the ledger that applies a pool's changes of lists.
-    fn ledger(&self, me: InstanceName, changes: Changes) -> Ledger {
-        let ledger = Ledger::new(me, self.cluster.clone(), self.table.clone(), changes, self.config.conversation.on, self.bug);
-        self.until_stop(ledger.clone().run());
-        ledger
+    /// Starts the task that applies a pool's changes of lists and their pending updates.
+    fn start_pending_updates(&self, instance: InstanceName, change_tracker: ChangeTracker) -> PendingUpdates {
+        let pending_updates =
+            PendingUpdates::new(instance, self.cluster.clone(), self.table.clone(), change_tracker, self.config.conversation.on, self.bug);
+        self.spawn_until_stop(pending_updates.clone().run());
+        pending_updates
     }
 
-    fn spawn<P: Decisions>(&self, inbox: Arc<Inbox<P::Ask>>, state: Arc<State>, counters: [IntCounter; 2], pool: P) -> JoinHandle<()> {
-        let [items, poisoned] = counters;
-        let task = Task { part: self.table.part(), inbox, table: self.table.clone(), state, items, poisoned, pool };
-        self.tasks.spawn(task.run(self.stop.clone()))
+    fn spawn<P: PoolHandler>(
+        &self,
+        inbox: Arc<Inbox<P::Control>>,
+        state: Arc<PoolState>,
+        counters: [IntCounter; 2],
+        pool: P,
+    ) -> JoinHandle<()> {
+        let [items_total, poisoned_total] = counters;
+        let pool_task =
+            PoolTask { epoch_acker: self.table.epoch_acker(), inbox, table: self.table.clone(), state, items_total, poisoned_total, pool };
+        self.tasks.spawn(pool_task.run(self.stop.clone()))
     }
 
     #[must_use]
-    pub fn start_user(&self, me: InstanceName, metrics: &wk_telemetry::Metrics) -> Started {
-        let inbox: Arc<Inbox<user::pool::Ask>> = Arc::default();
-        let state = Arc::new(State::default());
-        let (black_box, past) = self.black_box(me);
-        let channels = self.link(me, Daemon::Worker(Pool::Channel), &inbox);
-        let gateways = self.link(me, Daemon::Gateway, &inbox);
-        let (news, seen) = self.news(me, &inbox);
-        let changes = Changes::default();
+    pub fn start_user(&self, instance: InstanceName, metrics: &wk_telemetry::Metrics) -> RunningPool {
+        let inbox: Arc<Inbox<user::pool::Control>> = Arc::default();
+        let state = Arc::new(PoolState::default());
+        let (black_box, last_exit) = self.open_black_box(instance);
+        let channels = self.start_links(instance, Daemon::Worker(Pool::Channel), &inbox);
+        let gateways = self.start_links(instance, Daemon::Gateway, &inbox);
+        let (reporter, reported) = self.start_online_reporter(instance, &inbox);
+        let changes = ChangeTracker::default();
         let metrics = UserMetrics::register(metrics);
         let counters = [metrics.items.clone(), metrics.poisoned.clone()];
-        let mut users = Users::new(config::user(&self.config));
-        users.remember(seen);
+        let mut users = UserWorker::new(config::user_rules(&self.config));
+        users.restore_reported(reported);
         let pool = UserPool {
-            me,
+            instance,
             changes: changes.clone(),
             users,
-            links: user::out::Links::new(gateways, channels.clone(), news, Peers::new(black_box), self.fault(Pool::User)),
+            links: user::output::Links::new(gateways, channels.clone(), reporter, Peers::new(black_box), self.fault(Pool::User)),
             cluster: self.cluster.clone(),
             state: Arc::clone(&state),
             metrics,
         };
         let task = self.spawn(Arc::clone(&inbox), Arc::clone(&state), counters, pool);
         let (cluster, table) = (self.cluster.clone(), self.table.clone());
-        let ledger = self.ledger(me, changes.clone());
+        let pending_updates = self.start_pending_updates(instance, changes.clone());
         let signs_tokens = !self.config.clients.secret.is_empty();
-        let admin = UserAdminService { me, inbox: Arc::clone(&inbox), cluster, table, channels, changes, ledger, signs_tokens };
-        let links = LinkServer::after(me, self.incarnation, inbox, past);
+        let admin =
+            UserAdminService { instance, inbox: Arc::clone(&inbox), cluster, table, channels, changes, pending_updates, signs_tokens };
+        let links = LinkServer::with_previous_exit(instance, self.incarnation, inbox, last_exit);
         let admin = UserAdminServer::new(admin).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let routes = Routes::new(admin);
-        Started { me, routes, links, state, task }
+        RunningPool { instance, routes, links, state, task }
     }
 
     #[must_use]
-    pub fn start_channel(&self, me: InstanceName, metrics: &wk_telemetry::Metrics) -> Started {
-        let inbox: Arc<Inbox<channel::pool::Ask>> = Arc::default();
-        let state = Arc::new(State::default());
-        let (black_box, past) = self.black_box(me);
-        let gateways = self.link(me, Daemon::Gateway, &inbox);
-        let pushes = self.link(me, Daemon::Worker(Pool::Push), &inbox);
-        let apis = self.link(me, Daemon::Api, &inbox);
-        let (base, answers) = (self.clone(), Arc::clone(&inbox));
-        let plugins = LazyLinks::new(move || base.link(me, Daemon::PluginHost, &answers));
-        let changes = Changes::default();
+    pub fn start_channel(&self, instance: InstanceName, metrics: &wk_telemetry::Metrics) -> RunningPool {
+        let inbox: Arc<Inbox<channel::pool::Control>> = Arc::default();
+        let state = Arc::new(PoolState::default());
+        let (black_box, last_exit) = self.open_black_box(instance);
+        let gateways = self.start_links(instance, Daemon::Gateway, &inbox);
+        let pushes = self.start_links(instance, Daemon::Worker(Pool::Push), &inbox);
+        let apis = self.start_links(instance, Daemon::Api, &inbox);
+        let (worker, plugin_inbox) = (self.clone(), Arc::clone(&inbox));
+        let plugins = LazyLinks::new(move || worker.start_links(instance, Daemon::PluginHost, &plugin_inbox));
+        let changes = ChangeTracker::default();
         let (cluster, table) = (self.cluster.clone(), self.table.clone());
         let metrics = ChannelMetrics::register(metrics);
         let counters = [metrics.items.clone(), metrics.poisoned.clone()];
@@ -289,45 +307,49 @@ impl Base {
             generation: self.generation,
             incarnation: self.incarnation,
             changes: changes.clone(),
-            channels: Channels::new(channel::handle::Rules { bug: self.bug, life: self.incarnation, ..config::channel(&self.config) }),
+            worker: ChannelWorker::new(channel::handler::Rules {
+                bug: self.bug,
+                incarnation: self.incarnation,
+                ..config::channel_rules(&self.config)
+            }),
             streams: Streams::new(self.incarnation, self.bug),
-            links: channel::out::Links::new([gateways, pushes, apis], plugins, Peers::new(black_box)),
-            caller: Caller { me, cluster: cluster.clone(), table: table.clone(), inbox: Arc::clone(&inbox), bug: self.bug },
+            links: channel::output::Links::new([gateways, pushes, apis], plugins, Peers::new(black_box)),
+            caller: ClusterCaller { instance, cluster: cluster.clone(), table: table.clone(), inbox: Arc::clone(&inbox), bug: self.bug },
             state: Arc::clone(&state),
             metrics,
             fault: self.fault(Pool::Channel),
-            run: channel::pool::Run::default(),
+            background: channel::pool::BackgroundState::default(),
         };
         let task = self.spawn(Arc::clone(&inbox), Arc::clone(&state), counters, pool);
-        let ledger = self.ledger(me, changes);
-        let rebuild = Rebuild::new(ledger.clone(), self.config.conversation.on, self.config.whitelist_off_of_person);
-        self.until_stop(rebuild.clone().run(table));
-        let admin = ChannelAdminService { inbox: Arc::clone(&inbox), ledger, rebuild };
+        let pending_updates = self.start_pending_updates(instance, changes);
+        let rebuild = RebuildJob::new(pending_updates.clone(), self.config.conversation.on, self.config.whitelist_off_of_person);
+        self.spawn_until_stop(rebuild.clone().run(table));
+        let admin = ChannelAdminService { inbox: Arc::clone(&inbox), pending_updates, rebuild };
         if let Some(context) = &self.context {
             self.tasks.spawn(save_on_quiesce(context.on_quiesce(), Arc::clone(&inbox), self.stop.clone()));
         }
-        let links = LinkServer::after(me, self.incarnation, inbox, past);
+        let links = LinkServer::with_previous_exit(instance, self.incarnation, inbox, last_exit);
         let admin = ChannelAdminServer::new(admin).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let routes = Routes::new(admin);
-        Started { me, routes, links, state, task }
+        RunningPool { instance, routes, links, state, task }
     }
 
     #[must_use]
-    pub fn start_push(&self, me: InstanceName, metrics: &wk_telemetry::Metrics) -> Started {
+    pub fn start_push(&self, instance: InstanceName, metrics: &wk_telemetry::Metrics) -> RunningPool {
         let inbox: Arc<Inbox<()>> = Arc::default();
-        let state = Arc::new(State::default());
-        let (black_box, past) = self.black_box(me);
-        let policy = config::push(&self.config);
-        let first_scan_ms = wk_rpc::clock::monotonic_ms().saturating_add(policy.scan_ms);
-        let (gateways, notices) = (self.link(me, Daemon::Gateway, &inbox), self.notices(me, MSG_OFFLINE, &inbox));
-        let (base, answers) = (self.clone(), Arc::clone(&inbox));
-        let plugins = LazyLinks::new(move || base.link(me, Daemon::PluginHost, &answers));
+        let state = Arc::new(PoolState::default());
+        let (black_box, last_exit) = self.open_black_box(instance);
+        let policy = config::retry_policy(&self.config);
+        let first_scan_ms = wk_rpc::clock::monotonic_ms().saturating_add(policy.scan_interval_ms);
+        let (gateways, notices) = (self.start_links(instance, Daemon::Gateway, &inbox), self.start_notices(instance, MSG_OFFLINE, &inbox));
+        let (worker, plugin_inbox) = (self.clone(), Arc::clone(&inbox));
+        let plugins = LazyLinks::new(move || worker.start_links(instance, Daemon::PluginHost, &plugin_inbox));
         let metrics = PushMetrics::register(metrics);
         let counters = [metrics.items.clone(), metrics.poisoned.clone()];
         let pool = PushPool {
-            me,
-            push: Push::new(policy, first_scan_ms),
-            links: push::out::Links::new(gateways, Peers::new(black_box), notices, plugins),
+            instance,
+            push: PushWorker::new(policy, first_scan_ms),
+            links: push::output::Links::new(gateways, Peers::new(black_box), notices, plugins),
             cluster: self.cluster.clone(),
             policy,
             state: Arc::clone(&state),
@@ -338,15 +360,15 @@ impl Base {
             jitter: RandomState::new(),
         };
         let task = self.spawn(Arc::clone(&inbox), Arc::clone(&state), counters, pool);
-        let links = LinkServer::after(me, self.incarnation, inbox, past);
-        Started { me, routes: Routes::default(), links, state, task }
+        let links = LinkServer::with_previous_exit(instance, self.incarnation, inbox, last_exit);
+        RunningPool { instance, routes: Routes::default(), links, state, task }
     }
 
-    pub fn start(&self, pool: Pool, me: InstanceName, metrics: &wk_telemetry::Metrics) -> Started {
+    pub fn start(&self, pool: Pool, instance: InstanceName, metrics: &wk_telemetry::Metrics) -> RunningPool {
         match pool {
-            Pool::User => self.start_user(me, metrics),
-            Pool::Channel => self.start_channel(me, metrics),
-            Pool::Push => self.start_push(me, metrics),
+            Pool::User => self.start_user(instance, metrics),
+            Pool::Channel => self.start_channel(instance, metrics),
+            Pool::Push => self.start_push(instance, metrics),
         }
     }
 }
@@ -356,58 +378,58 @@ impl Base {
 /// # Errors
 /// [`Failure`] when a socket for other daemons cannot be served.
 pub async fn run(context: Context, pools: Vec<Pool>) -> Result<(), Failure> {
-    let base = Base::new(&context);
-    let mut serving = Vec::new();
-    let mut drained = Vec::new();
-    let mut counted = Vec::new();
+    let worker = WorkerContext::new(&context);
+    let mut servers = Vec::new();
+    let mut pool_tasks = Vec::new();
+    let mut pool_states = Vec::new();
     for pool in &pools {
-        let me = InstanceName { daemon: Daemon::Worker(*pool), slot: context.instance().slot };
-        let started = base.start(*pool, me, context.metrics());
+        let instance = InstanceName { daemon: Daemon::Worker(*pool), slot: context.instance().slot };
+        let running = worker.start(*pool, instance, context.metrics());
         let listener = listener(&context, *pool, pools.len())?;
-        let identity = format!("{me}/{}/{:016x}", context.generation(), context.incarnation());
-        let options = ServeOptions { identity: Some(identity), beside: vec![started.links.beside()] };
+        let identity = format!("{instance}/{}/{:016x}", context.generation(), context.incarnation());
+        let options = ServeOptions { identity: Some(identity), raw_handlers: vec![running.links.raw_handler()] };
         // Serve until the process ends: by then the links of the senders are closed.
-        serving.push(Box::pin(wk_rpc::serve(listener, started.routes.clone(), options, std::future::pending())));
-        context.component(components(*pool)[0]).serving();
-        counted.push((started.links.clone(), Arc::clone(&started.state)));
-        drained.push(started.task);
+        servers.push(Box::pin(wk_rpc::serve(listener, running.routes.clone(), options, std::future::pending())));
+        context.component(components(*pool)[0]).set_serving();
+        pool_states.push((running.links.clone(), Arc::clone(&running.state)));
+        pool_tasks.push(running.task);
     }
-    let links: Vec<LinkServer> = counted.iter().map(|(links, _)| links.clone()).collect();
-    links.iter().for_each(|links| links.follow(context.table()));
-    let states: Vec<_> = counted.iter().map(|(_, state)| Arc::clone(state)).collect();
-    context.set_in_flight_source(move || in_flight(&counted));
-    let readiness = say_ready(&context, &pools, states);
-    let life = async {
+    let links: Vec<LinkServer> = pool_states.iter().map(|(links, _)| links.clone()).collect();
+    links.iter().for_each(|links| links.follow_table(context.table()));
+    let states: Vec<_> = pool_states.iter().map(|(_, state)| Arc::clone(state)).collect();
+    context.set_in_flight_source(move || in_flight(&pool_states));
+    let readiness = report_ready(&context, &pools, states);
+    let run_pools = async {
         // Readiness is reported once. After that, only the end of the pools counts.
-        let ((), ended) = tokio::join!(readiness, join_all(drained));
+        let ((), results) = tokio::join!(readiness, join_all(pool_tasks));
         // Let senders read what the drain has settled, so that none of it is repeated after the restart.
-        join_all(links.iter().map(|l| l.close(OUTCOMES_READ_WITHIN))).await;
-        ended
+        join_all(links.iter().map(|server| server.close(LINK_CLOSE_TIMEOUT))).await;
+        results
     };
     // Cancel safe: the servers are dropped on purpose once the pools have drained.
     let outcome = tokio::select! {
-        (served, ..) = select_all(serving) => match served {
+        (served, ..) = select_all(servers) => match served {
             Ok(()) => Err(Failure::new(Exit::Bug, "the socket for neighbours was closed")),
             Err(err) => Err(Failure::new(Exit::Temporary, err)),
         },
-        ended = life => match ended.into_iter().find_map(Result::err) {
+        results = run_pools => match results.into_iter().find_map(Result::err) {
             Some(err) => Err(Failure::new(Exit::Bug, err)),
             None => Ok(()),
         },
     };
-    base.stop_links.cancel();
+    worker.stop_links.cancel();
     outcome
 }
 
-/// First phase of a stop. The supervisor sends a quiesce request when no work is in flight; the answer means that the cursors are stored.
-async fn save_on_quiesce(mut hook: Hook, inbox: Arc<Inbox<channel::pool::Ask>>, stop: CancellationToken) {
+/// First phase of a stop. The supervisor sends a quiesce request when no work is in flight; the response means that the cursors are stored.
+async fn save_on_quiesce(mut hook: Hook, inbox: Arc<Inbox<channel::pool::Control>>, stop: CancellationToken) {
     // Cancel safe: if the drain has already begun, it saves the cursors itself.
     tokio::select! {
         _ = hook.requested() => {}
         () = stop.cancelled() => return,
     }
     let (reply, saved) = tokio::sync::oneshot::channel();
-    inbox.push(Event::Ask(channel::pool::Ask::SaveCursors(reply)));
+    inbox.push(Event::Control(channel::pool::Control::SaveCursors(reply)));
     tokio::select! {
         outcome = saved => if outcome.is_err() {
             tracing::debug!("the pool has ended before the save");
@@ -418,40 +440,40 @@ async fn save_on_quiesce(mut hook: Hook, inbox: Arc<Inbox<channel::pool::Ask>>, 
 }
 
 /// Listener of a pool: `link`, or `link.<pool>` where a process has several.
-fn listener(context: &Context, pool: Pool, pools: usize) -> Result<UnixListener, Failure> {
-    let own = context.listener(&format!("link.{}", pool.name()));
-    let fd = own.or_else(|| (pools == 1).then(|| context.listener("link")).flatten());
+fn listener(context: &Context, pool: Pool, pool_count: usize) -> Result<UnixListener, Failure> {
+    let named_fd = context.take_listener(&format!("link.{}", pool.name()));
+    let fd = named_fd.or_else(|| (pool_count == 1).then(|| context.take_listener("link")).flatten());
     fd.map(UnixListener::from)
         .ok_or_else(|| Failure::new(Exit::Usage, format!("the descriptor for the links of pool {} is missing", pool.name())))
 }
 
 /// Reports the process as ready when all its pools and the daemons that it requires are ready.
-async fn say_ready(context: &Context, pools: &[Pool], states: Vec<Arc<State>>) {
-    let all = async {
+async fn report_ready(context: &Context, pools: &[Pool], states: Vec<Arc<PoolState>>) {
+    let wait_ready = async {
         context.activated().await;
-        for (pool, state) in pools.iter().zip(&states) {
+        for (pool, pool_state) in pools.iter().zip(&states) {
             // An error means that the pool has ended, so its readiness no longer matters.
-            if state.ready().wait_for(|r| *r).await.is_ok() {
-                context.component(components(*pool)[1]).serving();
+            if pool_state.ready().wait_for(|ready| *ready).await.is_ok() {
+                context.component(components(*pool)[1]).set_serving();
             }
         }
-        context.ready();
+        context.set_ready();
     };
     let shutdown = context.shutdown_token();
     // Cancel safe: components that were reported as serving need no undo when the process stops early.
     tokio::select! {
-        () = all => {}
+        () = wait_ready => {}
         () = shutdown.cancelled() => {}
     }
 }
 
-fn in_flight(counted: &[(LinkServer, Arc<State>)]) -> InFlight {
-    let mut all = InFlight::default();
-    for (links, state) in counted {
+fn in_flight(pool_states: &[(LinkServer, Arc<PoolState>)]) -> InFlight {
+    let mut total = InFlight::default();
+    for (links, pool_state) in pool_states {
         // A message of an api or user worker is counted both as an unsettled item and as work of the pool. Take the larger number.
-        all.unsettled += links.unsettled().max(state.unsettled.load(Ordering::Relaxed));
-        all.retry_entries += state.retry_entries.load(Ordering::Relaxed);
-        all.connections += state.connections.load(Ordering::Relaxed);
+        total.unsettled += links.unsettled().max(pool_state.unsettled.load(Ordering::Relaxed));
+        total.retry_entries += pool_state.retry_entries.load(Ordering::Relaxed);
+        total.connections += pool_state.connections.load(Ordering::Relaxed);
     }
-    all
+    total
 }

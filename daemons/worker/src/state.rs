@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicU64;
 use tokio::sync::watch;
 
 #[derive(Debug)]
-pub struct State {
+pub struct PoolState {
     /// The pool can serve. Each pool defines the condition in its `is_ready`.
     ready: watch::Sender<bool>,
     /// Messages in progress, as the pool counts them. The links count their unsettled items separately.
@@ -16,7 +16,7 @@ pub struct State {
     pub connections: AtomicU64,
 }
 
-impl Default for State {
+impl Default for PoolState {
     fn default() -> Self {
         Self {
             ready: watch::channel(false).0,
@@ -27,9 +27,9 @@ impl Default for State {
     }
 }
 
-impl State {
+impl PoolState {
     pub fn set_ready(&self, ready: bool) {
-        self.ready.send_if_modified(|r| std::mem::replace(r, ready) != ready);
+        self.ready.send_if_modified(|current| std::mem::replace(current, ready) != ready);
     }
 
     #[must_use]

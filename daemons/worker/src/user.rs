@@ -1,9 +1,9 @@
 //! Pool `user`: owns uids. It handles CONNECT, kicks and presence, decrypts SENDs, and caches the rows of users. The cluster stores a user's info as
 //! a channel with the uid as its id and type 1.
 //!
-//! Modules: [`pool`] receives events, [`handle`] decides, [`out`] sends, [`cache`] holds rows and presence. `connect`, [`login`], [`kick`],
-//! [`floods`], [`send`] and [`lookup`] each make one kind of decision. [`refused`] and [`logouts`] are for operators. [`news`] tells backends which
-//! users went online or offline. With [`roll`] and [`past`], that also works when this worker and a gateway crash together.
+//! Modules: [`pool`] receives events, [`handler`] decides, [`output`] sends, [`cache`] holds rows and presence. `connect`, [`login`], [`kick`],
+//! [`rate_limit`], [`send`] and [`lookup`] each make one kind of decision. [`refused_logins`] and [`logouts`] are for operators. [`online_reporter`] tells backends which
+//! users went online or offline. With [`online_file`] and [`recovery`], that also works when this worker and a gateway crash together.
 //!
 //! Invariants
 //! - A CONNECT is settled only when presence knows the connection and the gateway has its CONNACK.
@@ -13,17 +13,17 @@
 
 pub mod cache;
 mod connect;
-pub mod floods;
-pub mod handle;
+pub mod handler;
 pub mod kick;
 pub mod login;
 pub mod logouts;
 pub mod lookup;
-pub mod news;
-pub mod out;
-pub mod park;
-pub mod past;
+pub mod online_file;
+pub mod online_reporter;
+pub mod output;
+pub mod parking;
 pub mod pool;
-pub mod refused;
-pub mod roll;
+pub mod rate_limit;
+pub mod recovery;
+pub mod refused_logins;
 pub mod send;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use crate::{Load, Trust, ws};
+use crate::{Options, TlsClient, ws};
 use anyhow::{Context, bail};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -14,17 +14,17 @@ use wk_wire::crypto::{KeyPair, Salt, SessionKeys, agree};
 use wk_wire::{Connect, Flags, Frame, SendRef, ServerFrame, Setting, Version, decode_server, encode};
 
 /// Number of connections from each source address. Above 14,000 the kernel's search for a free port gets slow.
-const PER_SOURCE: usize = 10_000;
+const CONNS_PER_SOURCE_IP: usize = 10_000;
 
-async fn read(stream: &mut dyn Stream, inbox: &mut Vec<u8>, uid: &str) -> anyhow::Result<()> {
-    if stream.read_buf(inbox).await? == 0 {
+async fn read_more(stream: &mut dyn Stream, read_buf: &mut Vec<u8>, uid: &str) -> anyhow::Result<()> {
+    if stream.read_buf(read_buf).await? == 0 {
         bail!("{uid}: closed before CONNACK");
     }
     Ok(())
 }
 
 /// Number of possible first source addresses. Each process chooses one by its process id.
-const SOURCES: usize = 200;
+const SOURCE_IP_BASES: usize = 200;
 
 /// Connection of a client: TCP, or TLS over it.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + fmt::Debug {}
@@ -34,8 +34,8 @@ impl<T: AsyncRead + AsyncWrite + Unpin + fmt::Debug> Stream for T {}
 #[derive(Debug)]
 pub(crate) struct Client {
     pub(crate) stream: Box<dyn Stream>,
-    pub(crate) inbox: Vec<u8>,
-    pub(crate) outbox: Vec<u8>,
+    pub(crate) read_buf: Vec<u8>,
+    pub(crate) write_buf: Vec<u8>,
     keys: Option<SessionKeys>,
     client_seq: u32,
 }
@@ -45,23 +45,23 @@ pub(crate) const VERSION: Version = Version::V5;
 
 impl Client {
     /// Connects as user `index`. The index also selects the source address 127.0.0.x.
-    pub(crate) async fn connect(load: &Load, index: usize, web_socket: bool) -> anyhow::Result<Self> {
-        let (addr, uid) = (load.addr, format!("{}{index}", load.prefix));
+    pub(crate) async fn connect(options: &Options, index: usize, web_socket: bool) -> anyhow::Result<Self> {
+        let (addr, uid) = (options.addr, format!("{}{index}", options.prefix));
         let socket = TcpSocket::new_v4()?;
         if addr.ip().is_loopback() {
             // Ports of earlier runs are still in TIME_WAIT. So each process uses other source addresses, and ports may be reused.
-            let base = usize::try_from(std::process::id())? % SOURCES;
-            let host = u8::try_from(2 + base + index / PER_SOURCE).context("too many connections for one /24")?;
+            let base = usize::try_from(std::process::id())? % SOURCE_IP_BASES;
+            let host = u8::try_from(2 + base + index / CONNS_PER_SOURCE_IP).context("too many connections for one /24")?;
             socket.set_reuseaddr(true)?;
             socket.bind(SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, host)), 0))?;
         }
         let stream = socket.connect(addr).await.with_context(|| format!("connect {uid}"))?;
         stream.set_nodelay(true)?;
-        let mut stream: Box<dyn Stream> = match &load.tls {
-            Some(Trust(connector)) => Box::new(connector.connect(ServerName::from(addr.ip()), stream).await?),
+        let mut stream: Box<dyn Stream> = match &options.tls {
+            Some(TlsClient(connector)) => Box::new(connector.connect(ServerName::from(addr.ip()), stream).await?),
             None => Box::new(stream),
         };
-        let pair = KeyPair::generate()?;
+        let key_pair = KeyPair::generate()?;
         let connect = Connect {
             version: VERSION.get(),
             device_flag: DeviceFlag(0),
@@ -69,39 +69,39 @@ impl Client {
             uid: uid.clone(),
             token: String::new(),
             client_timestamp: 0,
-            client_key: pair.public_b64(),
+            client_key: key_pair.public_b64(),
         };
         let mut out = Vec::new();
         encode::connect(&mut out, &connect, VERSION)?;
-        let mut inbox = Vec::new();
+        let mut read_buf = Vec::new();
         if web_socket {
-            ws::upgrade(&mut *stream, addr, &mut inbox).await?;
-            out = ws::masked(&out)?;
+            ws::upgrade(&mut *stream, addr, &mut read_buf).await?;
+            out = ws::encode_frame(&out)?;
         }
         stream.write_all(&out).await?;
         stream.flush().await?;
         let keys = loop {
-            if web_socket && !ws::strip(&mut inbox) {
-                read(&mut *stream, &mut inbox, &uid).await?;
+            if web_socket && !ws::strip_header(&mut read_buf) {
+                read_more(&mut *stream, &mut read_buf, &uid).await?;
                 continue;
             }
-            if let Some(frame) = Frame::next(&inbox, FRAME_BODY_BYTES_MAX)? {
-                let used = frame.head.head_len + frame.head.body_len;
+            if let Some(frame) = Frame::next(&read_buf, FRAME_BODY_BYTES_MAX)? {
+                let frame_len = frame.head.head_len + frame.head.body_len;
                 let ServerFrame::Connack(ack) = decode_server(&frame.head, frame.body, VERSION)? else { bail!("no CONNACK first") };
                 if !ack.reason.is_success() {
                     bail!("login of {uid} refused: {}", ack.reason.name());
                 }
                 let keys = match Salt::parse(&ack.salt) {
-                    Some(salt) => Some(agree(&pair, &ack.server_key, salt)?),
+                    Some(salt) => Some(agree(&key_pair, &ack.server_key, salt)?),
                     None => None,
                 };
-                inbox.drain(..used);
+                read_buf.drain(..frame_len);
                 break keys;
             }
-            read(&mut *stream, &mut inbox, &uid).await?;
+            read_more(&mut *stream, &mut read_buf, &uid).await?;
         };
-        inbox.shrink_to_fit();
-        Ok(Self { stream, inbox, outbox: Vec::new(), keys, client_seq: 0 })
+        read_buf.shrink_to_fit();
+        Ok(Self { stream, read_buf, write_buf: Vec::new(), keys, client_seq: 0 })
     }
 
     /// Puts a SEND into the outbox and returns its sequence.
@@ -127,36 +127,36 @@ impl Client {
             payload,
         };
         match &self.keys {
-            Some(keys) => encode::send_sealed(&mut self.outbox, &send, VERSION, keys)?,
-            None => encode::send(&mut self.outbox, &send, VERSION)?,
+            Some(keys) => encode::send_sealed(&mut self.write_buf, &send, VERSION, keys)?,
+            None => encode::send(&mut self.write_buf, &send, VERSION)?,
         }
         Ok(self.client_seq)
     }
 
     /// Writes the outbox.
     pub(crate) async fn flush(&mut self) -> anyhow::Result<()> {
-        if !self.outbox.is_empty() {
-            self.stream.write_all(&self.outbox).await?;
+        if !self.write_buf.is_empty() {
+            self.stream.write_all(&self.write_buf).await?;
             self.stream.flush().await?;
-            self.outbox.clear();
+            self.write_buf.clear();
         }
         Ok(())
     }
 
     /// Reads once, then passes each complete frame to `on_frame`, with the outbox for answers.
-    pub(crate) async fn read(
+    pub(crate) async fn read_frames(
         &mut self,
         mut on_frame: impl FnMut(ServerFrame<'_>, &mut Vec<u8>) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        if self.stream.read_buf(&mut self.inbox).await? == 0 {
+        if self.stream.read_buf(&mut self.read_buf).await? == 0 {
             bail!("the server closed the connection");
         }
-        let mut at = 0;
-        while let Some(frame) = Frame::next(self.inbox.get(at..).unwrap_or_default(), FRAME_BODY_BYTES_MAX * 2)? {
-            at += frame.head.head_len + frame.head.body_len;
-            on_frame(decode_server(&frame.head, frame.body, VERSION)?, &mut self.outbox)?;
+        let mut offset = 0;
+        while let Some(frame) = Frame::next(self.read_buf.get(offset..).unwrap_or_default(), FRAME_BODY_BYTES_MAX * 2)? {
+            offset += frame.head.head_len + frame.head.body_len;
+            on_frame(decode_server(&frame.head, frame.body, VERSION)?, &mut self.write_buf)?;
         }
-        self.inbox.drain(..at);
+        self.read_buf.drain(..offset);
         Ok(())
     }
 }

@@ -2,26 +2,26 @@
 
 use wk_wire::encode;
 
-use crate::Load;
+use crate::Options;
 use crate::client::Client;
-use crate::counted::{self, Tally};
 use crate::report::Report;
+use crate::runner::{self, SharedCounter};
 
-pub(crate) async fn run(load: &Load) -> anyhow::Result<Report> {
-    let begin = |clients: Vec<Client>, tally: &Tally, tasks: &mut tokio::task::JoinSet<_>| {
+pub(crate) async fn run(options: &Options) -> anyhow::Result<Report> {
+    let spawn_tasks = |clients: Vec<Client>, counter: &SharedCounter, tasks: &mut tokio::task::JoinSet<_>| {
         for client in clients {
-            tasks.spawn_local(ping(client, tally.clone()));
+            tasks.spawn_local(ping_loop(client, counter.clone()));
         }
     };
-    counted::run(load, "echo", 1, begin).await
+    runner::run(options, "echo", 1, spawn_tasks).await
 }
 
-async fn ping(mut client: Client, tally: Tally) -> anyhow::Result<()> {
-    while !tally.is_over() {
-        encode::ping(&mut client.outbox);
+async fn ping_loop(mut client: Client, counter: SharedCounter) -> anyhow::Result<()> {
+    while !counter.is_stopped() {
+        encode::ping(&mut client.write_buf);
         client.flush().await?;
-        client.read(|_, _| Ok(())).await?;
-        tally.add();
+        client.read_frames(|_, _| Ok(())).await?;
+        counter.increment();
     }
     Ok(())
 }

@@ -4,37 +4,37 @@
 use wk_types::ChannelType;
 use wk_wire::{Recvack, ServerFrame, encode};
 
-use crate::Load;
+use crate::Options;
 use crate::client::{Client, VERSION};
-use crate::counted::{self, Tally};
 use crate::report::Report;
+use crate::runner::{self, SharedCounter};
 
-pub(crate) async fn run(load: &Load) -> anyhow::Result<Report> {
-    let begin = |clients: Vec<Client>, tally: &Tally, tasks: &mut tokio::task::JoinSet<_>| {
+pub(crate) async fn run(options: &Options) -> anyhow::Result<Report> {
+    let spawn_tasks = |clients: Vec<Client>, counter: &SharedCounter, tasks: &mut tokio::task::JoinSet<_>| {
         let mut clients = clients.into_iter();
         if let Some(sender) = clients.next() {
-            tasks.spawn_local(talk(sender, load.clone(), tally.clone()));
+            tasks.spawn_local(send_loop(sender, options.clone(), counter.clone()));
         }
         for client in clients {
-            tasks.spawn_local(listen(client, tally.clone()));
+            tasks.spawn_local(receive_loop(client, counter.clone()));
         }
     };
-    counted::run(load, "fanout", load.in_flight, begin).await
+    runner::run(options, "fanout", options.in_flight, spawn_tasks).await
 }
 
-async fn talk(mut client: Client, load: Load, tally: Tally) -> anyhow::Result<()> {
-    let payload = vec![b'x'; load.payload];
-    let (mut under_way, mut n) = (0_usize, 0_u64);
-    while !tally.is_over() {
-        while under_way < load.in_flight {
-            n += 1;
-            client.queue_send(&load.group, ChannelType::GROUP, &format!("{}-{n}", load.prefix), &payload)?;
-            under_way += 1;
+async fn send_loop(mut client: Client, options: Options, counter: SharedCounter) -> anyhow::Result<()> {
+    let payload = vec![b'x'; options.payload];
+    let (mut in_flight, mut sent) = (0_usize, 0_u64);
+    while !counter.is_stopped() {
+        while in_flight < options.in_flight {
+            sent += 1;
+            client.queue_send(&options.group, ChannelType::GROUP, &format!("{}-{sent}", options.prefix), &payload)?;
+            in_flight += 1;
         }
         client.flush().await?;
         client
-            .read(|frame, _| {
-                under_way -= usize::from(matches!(frame, ServerFrame::Sendack(_)));
+            .read_frames(|frame, _| {
+                in_flight -= usize::from(matches!(frame, ServerFrame::Sendack(_)));
                 Ok(())
             })
             .await?;
@@ -42,12 +42,12 @@ async fn talk(mut client: Client, load: Load, tally: Tally) -> anyhow::Result<()
     Ok(())
 }
 
-async fn listen(mut client: Client, tally: Tally) -> anyhow::Result<()> {
-    while !tally.is_over() {
+async fn receive_loop(mut client: Client, counter: SharedCounter) -> anyhow::Result<()> {
+    while !counter.is_stopped() {
         client
-            .read(|frame, out| {
+            .read_frames(|frame, out| {
                 if let ServerFrame::Recv(recv) = frame {
-                    tally.add();
+                    counter.increment();
                     let receipt = Recvack { flags: recv.flags, message_id: recv.message_id, message_seq: recv.message_seq };
                     encode::recvack(out, &receipt, VERSION);
                 }

@@ -3,13 +3,13 @@
 //! Each run prints one line of JSON. `cargo xtask bench` starts a node, runs this program several times and prints medians.
 
 mod client;
-mod counted;
 mod cpu;
 mod echo;
-mod exchange;
 mod fanout;
 mod idle;
+mod reexec;
 mod report;
+mod runner;
 mod send;
 mod ws;
 
@@ -34,20 +34,20 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Pairs of users: SEND, SENDACK, RECV, RECVACK.
-    Send(Load),
+    Send(Options),
     /// PING and PONG only.
-    Echo(Load),
+    Echo(Options),
     /// One group; one member sends, all others receive.
-    Fanout(Load),
+    Fanout(Options),
     /// Connections that log in and stay silent until standard input ends.
-    Idle(Load),
+    Idle(Options),
     /// Connections during a replacement of the gateway's program. `--senders` of them send PINGs.
-    Exchange(Load),
+    Exchange(Options),
 }
 
 /// Options of a run.
 #[derive(Debug, Clone, Args)]
-struct Load {
+struct Options {
     /// TCP address of the gateway.
     #[arg(long)]
     addr: SocketAddr,
@@ -79,8 +79,8 @@ struct Load {
     #[arg(long)]
     web_socket: bool,
     /// Use TLS, and trust the certificate authority in this PEM file.
-    #[arg(long, value_name = "FILE", value_parser = parse_trust)]
-    tls: Option<Trust>,
+    #[arg(long, value_name = "FILE", value_parser = parse_ca_file)]
+    tls: Option<TlsClient>,
     /// Measured time. Unit: seconds.
     #[arg(long, default_value_t = 5)]
     seconds: u64,
@@ -97,27 +97,27 @@ struct Load {
 
 /// Opens TLS sessions.
 #[derive(Clone)]
-struct Trust(TlsConnector);
+struct TlsClient(TlsConnector);
 
-impl std::fmt::Debug for Trust {
+impl std::fmt::Debug for TlsClient {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Trust")
     }
 }
 
-impl Load {
-    fn time(&self) -> Duration {
+impl Options {
+    fn duration(&self) -> Duration {
         Duration::from_secs(self.seconds)
     }
 }
 
-fn parse_trust(file: &str) -> Result<Trust, String> {
-    let authority = CertificateDer::from_pem_file(file).map_err(|e| format!("{file}: {e}"))?;
+fn parse_ca_file(file: &str) -> Result<TlsClient, String> {
+    let ca_cert = CertificateDer::from_pem_file(file).map_err(|e| format!("{file}: {e}"))?;
     let mut roots = RootCertStore::empty();
-    roots.add(authority).map_err(|e| e.to_string())?;
+    roots.add(ca_cert).map_err(|e| e.to_string())?;
     let builder = ClientConfig::builder_with_provider(Arc::new(default_provider())).with_safe_default_protocol_versions();
     let config = builder.map_err(|e| e.to_string())?.with_root_certificates(roots).with_no_client_auth();
-    Ok(Trust(TlsConnector::from(Arc::new(config))))
+    Ok(TlsClient(TlsConnector::from(Arc::new(config))))
 }
 
 fn parse_pid(text: &str) -> Result<(String, u32), String> {
@@ -130,20 +130,20 @@ fn main() -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let report = runtime.block_on(async {
         match &cli.command {
-            Command::Send(load) => send::run(load).await.map(Some),
-            Command::Echo(load) => echo::run(load).await.map(Some),
-            Command::Fanout(load) => fanout::run(load).await.map(Some),
-            Command::Idle(load) => idle::hold(load).await.map(|()| None),
-            Command::Exchange(load) => exchange::run(load).await.map(|()| None),
+            Command::Send(options) => send::run(options).await.map(Some),
+            Command::Echo(options) => echo::run(options).await.map(Some),
+            Command::Fanout(options) => fanout::run(options).await.map(Some),
+            Command::Idle(options) => idle::run(options).await.map(|()| None),
+            Command::Exchange(options) => reexec::run(options).await.map(|()| None),
         }
     })?;
     if let Some(report) = report {
-        say(&serde_json::to_string(&report)?);
+        print_line(&serde_json::to_string(&report)?);
     }
     Ok(())
 }
 
 #[expect(clippy::print_stdout, reason = "the result of this tool")]
-fn say(line: &str) {
+fn print_line(line: &str) {
     println!("{line}");
 }

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-use crate::Load;
-use crate::cpu::{Account, as_f64, process_ns, round};
+use crate::Options;
+use crate::cpu::{ProcSnapshot, as_f64, process_cpu_ns, round};
 
 /// Result of one run. Rates per second, times in ms, CPU in µs per message.
 #[derive(Debug, Serialize)]
@@ -42,40 +42,40 @@ pub(crate) struct Counts {
     /// RECVs, each answered with a RECVACK.
     pub(crate) received: u64,
     /// Unit: µs.
-    pub(crate) latencies: Vec<u32>,
+    pub(crate) latencies_us: Vec<u32>,
 }
 
 /// Counters at the beginning and end of the measured time.
 #[derive(Debug)]
-pub(crate) struct Borders {
-    pub(crate) before: Account,
-    pub(crate) after: Account,
-    pub(crate) client_ns: u64,
+pub(crate) struct Measurement {
+    pub(crate) before: ProcSnapshot,
+    pub(crate) after: ProcSnapshot,
+    pub(crate) client_cpu_ns: u64,
     pub(crate) elapsed: Duration,
     pub(crate) cpu_share: f64,
 }
 
-impl Borders {
+impl Measurement {
     /// Runs a future. Returns the counters from before and after it, and its output.
-    pub(crate) async fn around<T>(load: &Load, cpu_share: f64, measured: impl Future<Output = T>) -> (Self, T) {
-        let before = Account::read(&load.pids);
-        let client_before = process_ns(std::process::id());
-        let began = Instant::now();
-        let output = measured.await;
-        let elapsed = began.elapsed();
-        let after = Account::read(&load.pids);
-        let client_ns = process_ns(std::process::id()) - client_before;
-        (Self { before, after, client_ns, elapsed, cpu_share }, output)
+    pub(crate) async fn run<T>(options: &Options, cpu_share: f64, work: impl Future<Output = T>) -> (Self, T) {
+        let before = ProcSnapshot::read(&options.pids);
+        let client_before = process_cpu_ns(std::process::id());
+        let start = Instant::now();
+        let output = work.await;
+        let elapsed = start.elapsed();
+        let after = ProcSnapshot::read(&options.pids);
+        let client_cpu_ns = process_cpu_ns(std::process::id()) - client_before;
+        (Self { before, after, client_cpu_ns, elapsed, cpu_share }, output)
     }
 }
 
 impl Report {
-    pub(crate) fn new(bench: &'static str, connections: usize, in_flight: usize, mut counts: Counts, borders: &Borders) -> Self {
-        let cpu = borders.after.per_message(&borders.before, counts.messages);
-        let (switches, writes) = borders.after.wakes_per_message(&borders.before, counts.messages);
-        let threads_us = borders.after.busiest(&borders.before, counts.messages);
+    pub(crate) fn new(bench: &'static str, connections: usize, in_flight: usize, mut counts: Counts, measurement: &Measurement) -> Self {
+        let cpu = measurement.after.cpu_per_message(&measurement.before, counts.messages);
+        let (switches, writes) = measurement.after.wakeups_per_message(&measurement.before, counts.messages);
+        let threads_us = measurement.after.busiest_threads(&measurement.before, counts.messages);
         let busiest_us = threads_us.values().copied().fold(0.0, f64::max);
-        counts.latencies.sort_unstable();
+        counts.latencies_us.sort_unstable();
         Self {
             bench,
             connections,
@@ -83,23 +83,23 @@ impl Report {
             messages: counts.messages,
             refused: counts.refused,
             received: counts.received,
-            rate_per_s: round(as_f64(counts.messages) / borders.elapsed.as_secs_f64()),
-            p50_ms: percentile(&counts.latencies, 50),
-            p99_ms: percentile(&counts.latencies, 99),
+            rate_per_s: round(as_f64(counts.messages) / measurement.elapsed.as_secs_f64()),
+            p50_ms: percentile(&counts.latencies_us, 50),
+            p99_ms: percentile(&counts.latencies_us, 99),
             server_cpu_us: round(cpu.values().sum()),
             cpu_us_per_msg: cpu,
             threads_us,
             busiest_per_s: if busiest_us > 0.0 { (1e6 / busiest_us).round() } else { 0.0 },
-            client_cpu_us: round(as_f64(borders.client_ns) / 1e3 / as_f64(counts.messages.max(1))),
+            client_cpu_us: round(as_f64(measurement.client_cpu_ns) / 1e3 / as_f64(counts.messages.max(1))),
             switches,
             writes,
-            cpu_share: borders.cpu_share,
+            cpu_share: measurement.cpu_share,
         }
     }
 }
 
 /// Percentile of sorted µs, in ms; 0 without samples.
 pub(crate) fn percentile(sorted: &[u32], percent: usize) -> f64 {
-    let at = (sorted.len() * percent / 100).min(sorted.len().saturating_sub(1));
-    round(f64::from(sorted.get(at).copied().unwrap_or(0)) / 1e3)
+    let index = (sorted.len() * percent / 100).min(sorted.len().saturating_sub(1));
+    round(f64::from(sorted.get(index).copied().unwrap_or(0)) / 1e3)
 }

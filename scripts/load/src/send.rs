@@ -12,108 +12,108 @@ use tokio::task::LocalSet;
 use wk_types::ChannelType;
 use wk_wire::{Recvack, ServerFrame, encode};
 
-use crate::Load;
+use crate::Options;
 use crate::client::{Client, VERSION};
-use crate::cpu::share;
-use crate::report::{Borders, Counts, Report};
+use crate::cpu::available_cpu_share;
+use crate::report::{Counts, Measurement, Report};
 
 /// The warm-up lasts the measured time divided by this number. It opens channels and fills caches before the measurement.
-const WARM_UP_PART: u32 = 4;
+const WARM_UP_DIVISOR: u32 = 4;
 
 #[derive(Default)]
 struct Shared {
     measuring: Cell<bool>,
     stop: Cell<bool>,
     /// Notified when the wanted number of messages is acknowledged.
-    enough: Notify,
+    target_reached: Notify,
     counts: RefCell<Counts>,
 }
 
-pub(crate) async fn run(load: &Load) -> anyhow::Result<Report> {
-    let cpu_share = share();
+pub(crate) async fn run(options: &Options) -> anyhow::Result<Report> {
+    let cpu_share = available_cpu_share();
     let shared = Rc::new(Shared::default());
-    let mut clients = Vec::with_capacity(load.connections);
-    for index in 0..load.connections {
-        clients.push(Client::connect(load, index, false).await?);
+    let mut clients = Vec::with_capacity(options.connections);
+    for index in 0..options.connections {
+        clients.push(Client::connect(options, index, false).await?);
     }
     let local = LocalSet::new();
-    let pairs = local.run_until(async {
+    let run_clients = local.run_until(async {
         let mut tasks = tokio::task::JoinSet::new();
         for (index, client) in clients.into_iter().enumerate() {
-            tasks.spawn_local(user(client, index, load.clone(), Rc::clone(&shared)));
+            tasks.spawn_local(run_user(client, index, options.clone(), Rc::clone(&shared)));
         }
-        if load.messages == 0 {
-            tokio::time::sleep(load.time() / WARM_UP_PART).await;
+        if options.messages == 0 {
+            tokio::time::sleep(options.duration() / WARM_UP_DIVISOR).await;
         }
         shared.measuring.set(true);
-        let measured = async {
-            if load.messages == 0 {
-                tokio::time::sleep(load.time()).await;
+        let measure = async {
+            if options.messages == 0 {
+                tokio::time::sleep(options.duration()).await;
             } else {
-                shared.enough.notified().await;
+                shared.target_reached.notified().await;
             }
             shared.measuring.set(false);
         };
-        let (borders, ()) = Borders::around(load, cpu_share, measured).await;
+        let (measurement, ()) = Measurement::run(options, cpu_share, measure).await;
         shared.stop.set(true);
         while let Some(task) = tasks.try_join_next() {
             task??;
         }
-        anyhow::Ok(borders)
+        anyhow::Ok(measurement)
     });
-    let borders = pairs.await?;
+    let measurement = run_clients.await?;
     let counts = shared.counts.take();
     // A result is only valid if the messages were also received and acknowledged by their receivers. The last few may still be in flight.
-    if (counts.received + load.connections as u64) * 10 < counts.messages * 9 {
+    if (counts.received + options.connections as u64) * 10 < counts.messages * 9 {
         bail!("{} messages were acknowledged, but only {} received", counts.messages, counts.received);
     }
-    Ok(Report::new("send", load.connections, load.in_flight, counts, &borders))
+    Ok(Report::new("send", options.connections, options.in_flight, counts, &measurement))
 }
 
 /// Receiver of message `n` of user `index`: its partner, or in turn one of `peers` neighbours on each side. So two users write to each channel.
-fn peer(load: &Load, index: usize, n: u64) -> usize {
-    let (all, peers) = (load.connections, load.peers);
+fn pick_peer(options: &Options, index: usize, n: u64) -> usize {
+    let (connections, peers) = (options.connections, options.peers);
     if peers == 0 {
         return index ^ 1;
     }
-    let turn = usize::try_from(n).unwrap_or(0) % (2 * peers);
-    let step = turn / 2 + 1;
-    if turn.is_multiple_of(2) { (index + step) % all } else { (index + all - step % all) % all }
+    let round = usize::try_from(n).unwrap_or(0) % (2 * peers);
+    let step = round / 2 + 1;
+    if round.is_multiple_of(2) { (index + step) % connections } else { (index + connections - step % connections) % connections }
 }
 
-async fn user(mut client: Client, index: usize, load: Load, shared: Rc<Shared>) -> anyhow::Result<()> {
-    let in_flight = if load.senders == 0 || index < load.senders { load.in_flight } else { 0 };
-    let payload = vec![b'x'; load.payload];
-    let mut under_way: VecDeque<(u32, Instant)> = VecDeque::new();
+async fn run_user(mut client: Client, index: usize, options: Options, shared: Rc<Shared>) -> anyhow::Result<()> {
+    let in_flight = if options.senders == 0 || index < options.senders { options.in_flight } else { 0 };
+    let payload = vec![b'x'; options.payload];
+    let mut pending: VecDeque<(u32, Instant)> = VecDeque::new();
     let mut n = 0_u64;
-    // The process id is part of each client number, so that a later run with the same prefix sends no duplicates.
-    let life = std::process::id();
+    // The process id is part of each `client_msg_no`, so that a later run with the same prefix sends no duplicates.
+    let pid = std::process::id();
     while !shared.stop.get() {
-        while under_way.len() < in_flight {
-            if load.pause > 0 {
-                tokio::time::sleep(Duration::from_millis(load.pause)).await;
+        while pending.len() < in_flight {
+            if options.pause > 0 {
+                tokio::time::sleep(Duration::from_millis(options.pause)).await;
             }
             n += 1;
-            let peer = format!("{}{}", load.prefix, peer(&load, index, n));
-            let seq = client.queue_send(&peer, ChannelType::PERSON, &format!("{life:x}-{index}-{n}"), &payload)?;
-            under_way.push_back((seq, Instant::now()));
+            let peer_uid = format!("{}{}", options.prefix, pick_peer(&options, index, n));
+            let seq = client.queue_send(&peer_uid, ChannelType::PERSON, &format!("{pid:x}-{index}-{n}"), &payload)?;
+            pending.push_back((seq, Instant::now()));
         }
         client.flush().await?;
         client
-            .read(|frame, out| {
+            .read_frames(|frame, out| {
                 match frame {
                     ServerFrame::Sendack(ack) => {
-                        let at = under_way.iter().position(|(seq, _)| *seq == ack.client_seq);
-                        if let Some((_, began)) = at.and_then(|at| under_way.remove(at))
+                        let position = pending.iter().position(|(seq, _)| *seq == ack.client_seq);
+                        if let Some((_, sent_at)) = position.and_then(|position| pending.remove(position))
                             && shared.measuring.get()
                         {
                             let mut counts = shared.counts.borrow_mut();
                             counts.messages += u64::from(ack.reason.is_success());
                             counts.refused += u64::from(!ack.reason.is_success());
-                            if load.messages != 0 && counts.messages >= load.messages {
-                                shared.enough.notify_one();
+                            if options.messages != 0 && counts.messages >= options.messages {
+                                shared.target_reached.notify_one();
                             }
-                            counts.latencies.push(u32::try_from(began.elapsed().as_micros()).unwrap_or(u32::MAX));
+                            counts.latencies_us.push(u32::try_from(sent_at.elapsed().as_micros()).unwrap_or(u32::MAX));
                         }
                     }
                     ServerFrame::Recv(recv) => {
@@ -141,20 +141,20 @@ mod tests {
     #[derive(Parser)]
     struct Cli {
         #[command(flatten)]
-        load: Load,
+        load: Options,
     }
 
     #[test]
-    fn peers_make_as_many_channels_as_they_should() {
-        let load = Cli::parse_from(["x", "--addr", "127.0.0.1:1", "--connections", "20", "--peers", "3"]).load;
-        let pairs: BTreeSet<(usize, usize)> = (0..20)
+    fn peer_count_determines_channel_count() {
+        let options = Cli::parse_from(["x", "--addr", "127.0.0.1:1", "--connections", "20", "--peers", "3"]).load;
+        let run_clients: BTreeSet<(usize, usize)> = (0..20)
             .flat_map(|index| (1..=6).map(move |n| (index, n)))
-            .map(|(index, n)| (index, peer(&load, index, n)))
+            .map(|(index, n)| (index, pick_peer(&options, index, n)))
             .map(|(a, b)| (a.min(b), a.max(b)))
             .collect();
-        assert_eq!(pairs.len(), 60);
-        assert!(pairs.iter().all(|(a, b)| a != b));
-        let pair = Load { peers: 0, ..load };
-        assert_eq!((peer(&pair, 4, 9), peer(&pair, 5, 9)), (5, 4));
+        assert_eq!(run_clients.len(), 60);
+        assert!(run_clients.iter().all(|(a, b)| a != b));
+        let pair = Options { peers: 0, ..options };
+        assert_eq!((pick_peer(&pair, 4, 9), pick_peer(&pair, 5, 9)), (5, 4));
     }
 }

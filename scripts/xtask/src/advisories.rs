@@ -6,11 +6,11 @@ use std::process::Command;
 
 use anyhow::{Context, ensure};
 
-use crate::steps::say;
+use crate::steps::print_status;
 use crate::workspace::root;
 
 /// Address of the database.
-const DATABASE: &str = "https://github.com/RustSec/advisory-db";
+const DATABASE_URL: &str = "https://github.com/RustSec/advisory-db";
 
 /// Fails if a package has a known vulnerability. `database`: a local copy of the database, for a machine that cannot download it.
 pub(crate) fn check(database: Option<&Path>) -> anyhow::Result<()> {
@@ -25,9 +25,9 @@ pub(crate) fn check(database: Option<&Path>) -> anyhow::Result<()> {
     ensure!(
         audit.status()?.success(),
         "a package has a known vulnerability, or the database is unreachable. Update the package (cargo update -p NAME), or list the \
-         advisory in .cargo/audit.toml with the reason why it does not concern us. On an offline machine: run `git clone {DATABASE}` \
+         advisory in .cargo/audit.toml with the reason why it does not concern us. On an offline machine: run `git clone {DATABASE_URL}` \
          on another machine, copy the folder, and add --advisories FOLDER"
     );
-    say("no package has a known vulnerability");
+    print_status("no package has a known vulnerability");
     Ok(())
 }

@@ -4,33 +4,33 @@
 //! a new folder. CPU is the time that the scheduler has charged to each process. `cpu_share` is the share of two cores that two busy
 //! threads got before the run.
 
+mod app_launch;
 mod conversations;
-mod exchange;
 mod http;
-mod lone;
+mod idle;
+mod low_load;
 mod messages;
 mod node;
-mod opening;
 mod pages;
 mod plugins;
-mod proc;
+mod procfs;
+mod reexec;
 mod report;
-mod silent;
-mod start;
+mod startup;
 
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
-use crate::build::{Profile, folder, programs, target};
+use crate::build::{Profile, bin_dir, build_programs, target_dir};
 use crate::workspace::root;
 use report::Series;
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Options {
     #[command(subcommand)]
-    what: What,
+    what: Benchmark,
     /// Runs of each benchmark; the last line has their medians
     #[arg(long, default_value_t = 5, global = true, value_parser = clap::value_parser!(u32).range(1..))]
     runs: u32,
@@ -46,7 +46,7 @@ pub(crate) struct Options {
 }
 
 #[derive(Debug, Clone, Subcommand)]
-enum What {
+enum Benchmark {
     /// Durable SEND, SENDACK, RECV, RECVACK between pairs
     Send {
         /// Number of connections
@@ -97,7 +97,7 @@ enum What {
         #[arg(long, default_value_t = 100_000)]
         many: u32,
     },
-    /// `send`, `latency`, `fanout`, `echo`, `idle`, `start` and `groups`
+    /// `send`, `latency`, `fanout`, `echo`, `idle`, `startup` and `groups`
     All,
 }
 
@@ -105,7 +105,7 @@ enum What {
 #[derive(Debug)]
 struct Bench {
     /// Folder of the programs.
-    bin: PathBuf,
+    bin_dir: PathBuf,
     runs: u32,
     seconds: u64,
     config: String,
@@ -113,59 +113,64 @@ struct Bench {
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let root = root();
-    let bin = match &options.what {
-        _ if options.no_build => folder(&target(&root), Profile::Dist),
-        _ => programs(&root, Profile::Dist, &["wk-load"])?,
+    let bin_dir = match &options.what {
+        _ if options.no_build => bin_dir(&target_dir(&root), Profile::Dist),
+        _ => build_programs(&root, Profile::Dist, &["wk-load"])?,
     };
-    let bench = Bench { bin, runs: options.runs, seconds: options.seconds, config: options.config.clone() };
+    let bench = Bench { bin_dir, runs: options.runs, seconds: options.seconds, config: options.config.clone() };
     match &options.what {
-        What::Send { connections, in_flight, payload } => {
-            let load = messages::Load { connections: *connections, in_flight: *in_flight, payload: *payload, ..messages::Load::SEND };
-            bench.messages("send", &load)
+        Benchmark::Send { connections, in_flight, payload } => {
+            let workload = messages::Workload {
+                connections: *connections,
+                in_flight: *in_flight,
+                payload_bytes: *payload,
+                ..messages::Workload::SEND
+            };
+            bench.messages("send", &workload)
         }
-        What::Latency => bench.latency(),
-        What::Lone { against } => bench.lone(against.as_deref()),
-        What::Fanout => bench.messages("fanout", &messages::Load::FANOUT),
-        What::Echo => bench.messages("echo", &messages::Load::ECHO),
-        What::Idle => bench.idle(),
-        What::Exchange => bench.exchange(),
-        What::Start => bench.start(),
-        What::Groups => bench.groups(),
-        What::Conversations => bench.conversations(),
-        What::Opening { original } => bench.opening(original.as_deref()),
-        What::Plugins => bench.plugins(),
-        What::Sizes => bench.sizes(),
-        What::Pages { many } => pages::run(&root, &bench.bin, *many),
-        What::All => bench.all(),
+        Benchmark::Latency => bench.latency(),
+        Benchmark::Lone { against } => bench.low_load(against.as_deref()),
+        Benchmark::Fanout => bench.messages("fanout", &messages::Workload::FANOUT),
+        Benchmark::Echo => bench.messages("echo", &messages::Workload::ECHO),
+        Benchmark::Idle => bench.idle(),
+        Benchmark::Exchange => bench.reexec(),
+        Benchmark::Start => bench.startup(),
+        Benchmark::Groups => bench.groups(),
+        Benchmark::Conversations => bench.conversations(),
+        Benchmark::Opening { original } => bench.app_launch(original.as_deref()),
+        Benchmark::Plugins => bench.plugins(),
+        Benchmark::Sizes => bench.sizes(),
+        Benchmark::Pages { many } => pages::run(&root, &bench.bin_dir, *many),
+        Benchmark::All => bench.all(),
     }
 }
 
 /// Runs the most frequent work of a node, to collect profiles for the compiler. The sandbox is off, so that the programs can write the
 /// profiles.
-pub(crate) fn practise(bin: &Path) -> anyhow::Result<()> {
-    let bench = Bench { bin: bin.to_owned(), runs: 1, seconds: 10, config: "supervisor:\n  sandbox: off\n".to_owned() };
-    bench.messages("send", &messages::Load::SEND)?;
-    bench.messages("fanout", &messages::Load::FANOUT)?;
-    bench.opening(None)?;
+pub(crate) fn run_pgo_workload(bin_dir: &Path) -> anyhow::Result<()> {
+    let bench = Bench { bin_dir: bin_dir.to_owned(), runs: 1, seconds: 10, config: "supervisor:\n  sandbox: off\n".to_owned() };
+    bench.messages("send", &messages::Workload::SEND)?;
+    bench.messages("fanout", &messages::Workload::FANOUT)?;
+    bench.app_launch(None)?;
     bench.latency()
 }
 
 impl Bench {
     fn all(&self) -> anyhow::Result<()> {
-        self.messages("send", &messages::Load::SEND)?;
+        self.messages("send", &messages::Workload::SEND)?;
         self.latency()?;
-        self.messages("fanout", &messages::Load::FANOUT)?;
-        self.messages("echo", &messages::Load::ECHO)?;
+        self.messages("fanout", &messages::Workload::FANOUT)?;
+        self.messages("echo", &messages::Workload::ECHO)?;
         self.idle()?;
-        self.start()?;
+        self.startup()?;
         self.groups()
     }
 
     /// Repeats `run`, and prints its lines and the medians.
-    fn series(&self, name: &str, mut run: impl FnMut(u32) -> anyhow::Result<Value>) -> anyhow::Result<()> {
+    fn run_series(&self, name: &str, mut run: impl FnMut(u32) -> anyhow::Result<Value>) -> anyhow::Result<()> {
         let mut series = Series::new(name);
-        for n in 0..self.runs {
-            series.add(run(n)?)?;
+        for run_index in 0..self.runs {
+            series.add(run(run_index)?)?;
         }
         series.finish().map(drop)
     }

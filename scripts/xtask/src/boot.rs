@@ -10,10 +10,10 @@ use std::time::Instant;
 
 use anyhow::{Context, anyhow, bail};
 
-use crate::build::{Profile, target};
-use crate::steps::{quiet, say, spinner};
+use crate::build::{Profile, target_dir};
+use crate::steps::{print_status, run_quiet, spinner};
 use crate::workspace::root;
-use crate::{deb, debian};
+use crate::{deb, rootfs};
 
 mod vm;
 
@@ -21,19 +21,19 @@ mod vm;
 const SCRIPTS: [(&str, &str); 3] =
     [("boot.sh", include_str!("boot.sh")), ("limits.sh", include_str!("boot/limits.sh")), ("reboots.sh", include_str!("boot/reboots.sh"))];
 /// File name of the package.
-const PACKAGE: &str = "wukongim.deb";
+const PACKAGE_FILE: &str = "wukongim.deb";
 /// Maximum number of boots that the script may ask for.
 const BOOTS_MAX: usize = 5;
 /// Packages in addition to a minimal system.
-const PACKAGES: &str = "systemd,systemd-sysv,dbus,procps,libstdc++6";
+const EXTRA_PACKAGES: &str = "systemd,systemd-sysv,dbus,procps,libstdc++6";
 /// Unit that runs the script and then powers off. `LOG` is replaced by the target of its output.
-const UNIT: &str = "[Unit]\nDescription=boot test\nAfter=multi-user.target\n\n[Service]\nType=oneshot\nExecStart=/bin/bash /wk/in/boot.sh\n\
+const TEST_UNIT: &str = "[Unit]\nDescription=boot test\nAfter=multi-user.target\n\n[Service]\nType=oneshot\nExecStart=/bin/bash /wk/in/boot.sh\n\
 StandardOutput=file:LOG\nStandardError=inherit\nExecStopPost=/bin/systemctl poweroff --no-block\nTimeoutStartSec=2000\n";
 /// Arguments for systemd. Login prompts are masked, because for five seconds after a boot they hold copies of all sockets of systemd
 /// (`Type=idle`), so that ports stay in use after their units have stopped.
 const SYSTEMD_ARGUMENTS: [&str; 3] = ["systemd.wants=wk-boot.service", "systemd.mask=console-getty.service", "systemd.mask=getty.target"];
 /// Timeout for the whole boot. Unit: s.
-const PATIENCE_S: &str = "2400";
+const BOOT_TIMEOUT_S: &str = "2400";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
@@ -50,29 +50,29 @@ pub(crate) struct Options {
 
 /// Builds the package, boots, and shows the output of the script.
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
-    if let Some(reason) = missing(options.vm) {
+    if let Some(reason) = unsupported_reason(options.vm) {
         bail!("the boot test cannot run on this machine: {reason}");
     }
-    let work = tempfile::tempdir()?;
-    let (input, output) = (work.path().join("in"), work.path().join("out"));
+    let work_dir = tempfile::tempdir()?;
+    let (input, output) = (work_dir.path().join("in"), work_dir.path().join("out"));
     fs::create_dir_all(&output)?;
     fs::create_dir_all(&input)?;
-    let (profile, package) = (Profile::of(options.release), input.join(PACKAGE));
-    if options.no_build { deb::pack(profile, &target(&root()), Some(&package)) } else { deb::build(profile, Some(&package)) }?;
-    let tree = debian::tree(debian::Tree { folder: "debian12", packages: PACKAGES, newest: "usr/bin/pgrep" })?;
+    let (profile, package) = (Profile::from_release_flag(options.release), input.join(PACKAGE_FILE));
+    if options.no_build { deb::pack(profile, &target_dir(&root()), Some(&package)) } else { deb::build(profile, Some(&package)) }?;
+    let rootfs = rootfs::ensure_rootfs(rootfs::RootfsSpec { folder: "debian12", packages: EXTRA_PACKAGES, marker_file: "usr/bin/pgrep" })?;
     SCRIPTS.iter().try_for_each(|(name, text)| fs::write(input.join(name), text))?;
-    fs::write(input.join("wk-boot.service"), UNIT.replace("LOG", if options.vm { vm::LOG_DEVICE } else { "/wk/out/log" }))?;
+    fs::write(input.join("wk-boot.service"), TEST_UNIT.replace("LOG", if options.vm { vm::LOG_DEVICE } else { "/wk/out/log" }))?;
     // The disk is a copy of the file tree, so that it keeps its changes from one boot to the next.
-    let disk = work.path().join("disk");
-    if options.vm { vm::make_disk(&tree, &disk, &input) } else { quiet(Command::new("cp").arg("-a").arg(&tree).arg(&disk)) }?;
+    let disk = work_dir.path().join("disk");
+    if options.vm { vm::create_disk(&rootfs, &disk, &input) } else { run_quiet(Command::new("cp").arg("-a").arg(&rootfs).arg(&disk)) }?;
     for _ in 0..BOOTS_MAX {
         fs::write(output.join("log"), "")?;
-        let began = Instant::now();
-        let booted = if options.vm { vm::boot(&disk, work.path()) } else { boot(&disk, work.path()) };
+        let start = Instant::now();
+        let booted = if options.vm { vm::boot(&disk, work_dir.path()) } else { boot_container(&disk, work_dir.path()) };
         // A serial console ends lines with CR and LF.
         let log = String::from_utf8_lossy(&fs::read(output.join("log"))?).replace('\r', "");
-        say(log.trim_end());
-        say(&format!("up for {:.0} s", began.elapsed().as_secs_f64()));
+        print_status(log.trim_end());
+        print_status(&format!("up for {:.0} s", start.elapsed().as_secs_f64()));
         match log.trim_end().lines().last() {
             Some("boot test passed") => return Ok(()),
             Some("boot again") => booted?,
@@ -83,39 +83,40 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
 }
 
 /// Reason why this machine cannot boot a container or a virtual machine.
-fn missing(vm: bool) -> Option<String> {
+fn unsupported_reason(vm: bool) -> Option<String> {
     if !nix::unistd::geteuid().is_root() {
         return Some("it needs root".into());
     }
-    let tool =
-        |name: &str| Command::new(name).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok_and(|s| s.success());
+    let is_installed = |name: &str| {
+        Command::new(name).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok_and(|status| status.success())
+    };
     let tools = [("debootstrap", "debootstrap"), ("systemd-nspawn", "systemd-container")];
-    let lacks = tools.into_iter().take(if vm { 1 } else { 2 }).find(|(name, _)| !tool(name));
-    if let Some((_, package)) = lacks {
+    let missing_tool = tools.into_iter().take(if vm { 1 } else { 2 }).find(|(name, _)| !is_installed(name));
+    if let Some((_, package)) = missing_tool {
         return Some(format!("the Debian package {package} is not installed"));
     }
     if vm {
-        return vm::missing();
+        return vm::unsupported_reason();
     }
     // The container needs its own namespace with mounts, which machines inside other containers often refuse.
-    let isolated = Command::new("unshare")
+    let unshare = Command::new("unshare")
         .args(["--mount", "--pid", "--fork", "mount", "-t", "tmpfs", "tmpfs", "/mnt"])
         .stderr(Stdio::null())
         .status();
-    (!isolated.is_ok_and(|s| s.success())).then(|| "this machine does not allow mounts in a namespace of its own".into())
+    (!unshare.is_ok_and(|status| status.success())).then(|| "this machine does not allow mounts in a namespace of its own".into())
 }
 
 /// Boots the file tree. Returns when it has powered off.
-fn boot(tree: &Path, work: &Path) -> anyhow::Result<()> {
-    let bind = |kind: &str, from: &str, to: &str| format!("--{kind}={}:{to}", work.join(from).display());
-    let bar = spinner("booting Debian, testing both sets of units");
+fn boot_container(rootfs: &Path, work_dir: &Path) -> anyhow::Result<()> {
+    let bind = |kind: &str, from: &str, to: &str| format!("--{kind}={}:{to}", work_dir.join(from).display());
+    let progress = spinner("booting Debian, testing both sets of units");
     let mut command = Command::new("timeout");
-    command.args(["--kill-after=10", PATIENCE_S, "systemd-nspawn", "--quiet", "--boot", "--private-network", "--link-journal=no"]);
-    command.args(["--register=no", "--keep-unit", &format!("--machine=wkboot{}", std::process::id())]).arg("--directory").arg(tree);
+    command.args(["--kill-after=10", BOOT_TIMEOUT_S, "systemd-nspawn", "--quiet", "--boot", "--private-network", "--link-journal=no"]);
+    command.args(["--register=no", "--keep-unit", &format!("--machine=wkboot{}", std::process::id())]).arg("--directory").arg(rootfs);
     command.args([bind("bind-ro", "in", "/wk/in"), bind("bind", "out", "/wk/out")]);
     command.arg(bind("bind-ro", "in/wk-boot.service", "/etc/systemd/system/wk-boot.service")).args(SYSTEMD_ARGUMENTS);
     let output = command.env("SYSTEMD_NSPAWN_UNIFIED_HIERARCHY", "1").stdin(Stdio::null()).output().context("run systemd-nspawn");
-    bar.finish_and_clear();
+    progress.finish_and_clear();
     let output = output?;
     if !output.status.success() {
         bail!("systemd-nspawn ended with {}\n{}", output.status, String::from_utf8_lossy(&output.stderr));

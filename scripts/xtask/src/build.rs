@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::steps::{cargo, loud};
+use crate::steps::{cargo, run_verbose};
 
 /// Packages that contain the programs of a node.
-pub(crate) const PROGRAMS: [&str; 6] = ["wk-supervisor", "wk-cluster", "wk-gateway", "wk-api", "wk-worker", "wk-plugin-host"];
+pub(crate) const NODE_PACKAGES: [&str; 6] = ["wk-supervisor", "wk-cluster", "wk-gateway", "wk-api", "wk-worker", "wk-plugin-host"];
 
 /// Profiles of the root `Cargo.toml` with which programs are built.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub(crate) enum Profile {
 
 impl Profile {
     /// Profile for the option `--release` of an xtask command.
-    pub(crate) fn of(release: bool) -> Self {
+    pub(crate) fn from_release_flag(release: bool) -> Self {
         if release { Self::Release } else { Self::Dev }
     }
 
@@ -37,39 +37,39 @@ impl Profile {
     }
 
     /// Folder of the profile in the target folder.
-    fn folder(self) -> &'static str {
+    fn dir_name(self) -> &'static str {
         if self == Self::Dev { "debug" } else { self.name() }
     }
 }
 
-/// Builds all programs of a node and the packages `extra`, and returns their folder. It uses one cargo call, so that features are resolved
+/// Builds all programs of a node and the packages `extra_packages`, and returns their folder. It uses one cargo call, so that features are resolved
 /// only once. The development profile builds the whole workspace, as the tests do, because another selection would compile everything
 /// again.
-pub(crate) fn programs(root: &Path, profile: Profile, extra: &[&str]) -> anyhow::Result<PathBuf> {
-    build(root, profile, extra, &[])?;
-    Ok(folder(&target(root), profile))
+pub(crate) fn build_programs(root: &Path, profile: Profile, extra_packages: &[&str]) -> anyhow::Result<PathBuf> {
+    build(root, profile, extra_packages, &[])?;
+    Ok(bin_dir(&target_dir(root), profile))
 }
 
 /// Builds the programs with these environment variables for cargo.
-pub(crate) fn build(root: &Path, profile: Profile, extra: &[&str], variables: &[(&str, String)]) -> anyhow::Result<()> {
+pub(crate) fn build(root: &Path, profile: Profile, extra_packages: &[&str], env: &[(&str, String)]) -> anyhow::Result<()> {
     let mut command = cargo(root)?;
-    command.envs(variables.iter().map(|(name, value)| (name, value)));
+    command.envs(env.iter().map(|(name, value)| (name, value)));
     command.args(["build", "--bins", "--profile", profile.name()]);
     if profile == Profile::Dev {
         command.arg("--workspace");
     } else {
-        command.args(PROGRAMS.iter().chain(extra).flat_map(|package| ["--package", package]));
+        command.args(NODE_PACKAGES.iter().chain(extra_packages).flat_map(|package| ["--package", package]));
     }
-    loud(&mut command)
+    run_verbose(&mut command)
 }
 
 /// Folder in which the programs of a profile are.
-pub(crate) fn folder(target: &Path, profile: Profile) -> PathBuf {
-    target.join(profile.folder())
+pub(crate) fn bin_dir(target_dir: &Path, profile: Profile) -> PathBuf {
+    target_dir.join(profile.dir_name())
 }
 
 /// Target folder of this cargo call.
-pub(crate) fn target(root: &Path) -> PathBuf {
+pub(crate) fn target_dir(root: &Path) -> PathBuf {
     #[expect(clippy::disallowed_methods, reason = "the variable is cargo's")]
     std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), PathBuf::from)
 }

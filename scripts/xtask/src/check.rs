@@ -3,14 +3,15 @@
 use std::path::Path;
 
 use crate::rules::{
-    duplicates, features, layers, length, licences, metrics, references, released_tests, requests, units, unsafe_code, until,
+    duplicate_crates, expired_compat, features, file_length, layers, licences, references, released_tests, systemd_units, unsafe_code,
+    unused_metrics, url_leaks,
 };
-use crate::steps::{Steps, cargo, loud, quiet, say};
+use crate::steps::{Steps, cargo, print_status, run_quiet, run_verbose};
 use crate::workspace::{Metadata, files, root, sources};
 
 /// A group of checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Group {
+enum CheckGroup {
     /// Format, layers, unsafe code, licences, features, metrics, references
     Rules,
     /// The systemd unit files; needs systemd-analyze
@@ -22,7 +23,7 @@ enum Group {
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
     /// Only these groups of checks
-    groups: Vec<Group>,
+    groups: Vec<CheckGroup>,
     /// Only the checks that need no compiler
     #[arg(long, conflicts_with = "groups")]
     quick: bool,
@@ -31,42 +32,42 @@ pub(crate) struct Options {
 /// Runs the checks. The end lists those that failed.
 pub(crate) fn check(options: &Options) -> anyhow::Result<()> {
     let root = root();
-    let groups: &[Group] = if options.quick { &[Group::Rules, Group::UnitFiles] } else { &options.groups };
-    let wanted = |group| groups.is_empty() || groups.contains(&group);
+    let groups: &[CheckGroup] = if options.quick { &[CheckGroup::Rules, CheckGroup::UnitFiles] } else { &options.groups };
+    let is_selected = |check_group| groups.is_empty() || groups.contains(&check_group);
     let mut steps = Steps::default();
-    if wanted(Group::Rules) {
-        rules(&root, &mut steps)?;
+    if is_selected(CheckGroup::Rules) {
+        check_rules(&root, &mut steps)?;
     }
-    if wanted(Group::UnitFiles) {
-        steps.run("systemd units", || units::check(&root));
+    if is_selected(CheckGroup::UnitFiles) {
+        steps.run("systemd units", || systemd_units::check(&root));
     }
-    if wanted(Group::Clippy) {
+    if is_selected(CheckGroup::Clippy) {
         let args = ["clippy", "--workspace", "--all-targets", "--features", "wk-node-tests/e2e", "--quiet", "--", "-D", "warnings"];
-        steps.run("clippy", || quiet(cargo(&root)?.args(args)));
+        steps.run("clippy", || run_quiet(cargo(&root)?.args(args)));
     }
-    if wanted(Group::Rustdoc) {
+    if is_selected(CheckGroup::Rustdoc) {
         let args = ["doc", "--workspace", "--no-deps", "--document-private-items", "--quiet"];
-        steps.run("documentation", || quiet(cargo(&root)?.args(args).env("RUSTDOCFLAGS", "-D warnings")));
+        steps.run("documentation", || run_quiet(cargo(&root)?.args(args).env("RUSTDOCFLAGS", "-D warnings")));
     }
-    steps.end()
+    steps.finish()
 }
 
-fn rules(root: &Path, steps: &mut Steps) -> anyhow::Result<()> {
+fn check_rules(root: &Path, steps: &mut Steps) -> anyhow::Result<()> {
     let metadata = Metadata::load(root)?;
     let sources = sources(root)?;
-    steps.run("format", || quiet(cargo(root)?.args(["fmt", "--all", "--", "--check", "-l"])));
+    steps.run("format", || run_quiet(cargo(root)?.args(["fmt", "--all", "--", "--check", "-l"])));
     steps.run("layers", || layers::check(&metadata));
     steps.run("unsafe code", || unsafe_code::check(&sources));
     steps.run("licences", || licences::check(&metadata));
-    steps.run("features", || features::check(&files(root, features::KINDS)?));
-    steps.run("metrics", || metrics::check(&sources));
-    steps.run("page of metrics", || crate::metrics::check(root, &sources));
-    steps.run("references", || references::check(root, &files(root, references::KINDS)?));
-    steps.run("code for older releases", || until::check(env!("CARGO_PKG_VERSION"), &files(root, until::KINDS)?));
+    steps.run("features", || features::check(&files(root, features::EXTENSIONS)?));
+    steps.run("metrics", || unused_metrics::check(&sources));
+    steps.run("page of metrics", || crate::metrics_doc::check(root, &sources));
+    steps.run("references", || references::check(root, &files(root, references::EXTENSIONS)?));
+    steps.run("code for older releases", || expired_compat::check(env!("CARGO_PKG_VERSION"), &files(root, expired_compat::EXTENSIONS)?));
     steps.run("released tests of wk-wire", || released_tests::check(&sources));
-    steps.run("addresses in errors", || requests::check(&sources));
-    for warning in duplicates::problems(&metadata).into_iter().chain(length::warnings(&sources)) {
-        say(&format!("  warn  {warning}"));
+    steps.run("addresses in errors", || url_leaks::check(&sources));
+    for warning in duplicate_crates::problems(&metadata).into_iter().chain(file_length::warnings(&sources)) {
+        print_status(&format!("  warn  {warning}"));
     }
     Ok(())
 }
@@ -74,7 +75,7 @@ fn rules(root: &Path, steps: &mut Steps) -> anyhow::Result<()> {
 /// Fixes everything that tools can fix.
 pub(crate) fn fix() -> anyhow::Result<()> {
     let root = root();
-    loud(cargo(&root)?.args(["clippy", "--workspace", "--all-targets", "--fix", "--allow-dirty", "--allow-staged"]))?;
-    loud(cargo(&root)?.args(["fmt", "--all"]))?;
-    crate::metrics::write(&root, &sources(&root)?)
+    run_verbose(cargo(&root)?.args(["clippy", "--workspace", "--all-targets", "--fix", "--allow-dirty", "--allow-staged"]))?;
+    run_verbose(cargo(&root)?.args(["fmt", "--all"]))?;
+    crate::metrics_doc::write(&root, &sources(&root)?)
 }

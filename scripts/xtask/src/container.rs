@@ -11,22 +11,22 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use crate::build::{Profile, programs};
+use crate::build::{Profile, build_programs};
 use crate::steps::{Steps, spinner};
 use crate::workspace::root;
 
 mod archive;
 mod cluster;
+mod docker_defaults;
 mod image;
-mod limits;
 mod network;
 mod node;
 
 pub(crate) use image::Image;
-pub(crate) use node::{Node, Setup};
+pub(crate) use node::{ContainerNode, RunOptions};
 
 /// Health check in the compose files of the original, whose image contains BusyBox.
-const ORIGINAL_CHECK: &str = "wget -q -Y off -O /dev/null http://localhost:5001/health > /dev/null 2>&1";
+const ORIGINAL_HEALTH_CHECK: &str = "wget -q -Y off -O /dev/null http://localhost:5001/health > /dev/null 2>&1";
 /// Environment variables in these files, as far as they apply to a single node.
 const ORIGINAL_ENV: &str = "WK_CLUSTER_NODEID=1001 WK_MODE=release WK_STRESS=true WK_INTRANET_TCPADDR=127.0.0.1:15100 \
     WK_EXTERNAL_WSADDR=ws://127.0.0.1:15200 WK_EXTERNAL_TCPADDR=127.0.0.1:15100 WK_CLUSTER_SERVERADDR=node1.wk.local:11110 \
@@ -34,10 +34,11 @@ const ORIGINAL_ENV: &str = "WK_CLUSTER_NODEID=1001 WK_MODE=release WK_STRESS=tru
     WK_TRACE_ENDPOINT=http://jaeger.wk.local:4318 TZ=Asia/Shanghai";
 
 /// Request for a WebSocket.
-const UPGRADE: &[u8] = b"GET / HTTP/1.1\r\nHost: wukongim\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
+const WS_UPGRADE_REQUEST: &[u8] =
+    b"GET / HTTP/1.1\r\nHost: wukongim\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
 Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n";
-/// Timeout for the answer to [`UPGRADE`].
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Timeout for the response to [`WS_UPGRADE_REQUEST`].
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
@@ -51,138 +52,141 @@ pub(crate) struct Options {
 
 /// Builds the image and tests it.
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
-    let (image, work) = (image(options.release)?, tempfile::tempdir()?);
+    let (image, work_dir) = (build_image(options.release)?, tempfile::tempdir()?);
     if options.cluster {
-        return cluster::survives(&image, work.path());
+        return cluster::test_failover(&image, work_dir.path());
     }
-    let setup = |name: &str| Setup { volume: work.path().join(name), ..Setup::default() };
+    let run_options = |name: &str| RunOptions { volume: work_dir.path().join(name), ..RunOptions::default() };
     let mut steps = Steps::default();
-    steps.run("a compose file of the original", || compose(&image, &setup("compose")));
+    steps.run("a compose file of the original", || test_original_compose(&image, &run_options("compose")));
     steps.run("a volume of another user", || {
-        let setup = setup("foreign");
-        fs::create_dir_all(setup.volume.join("data"))?;
-        fs::set_permissions(&setup.volume, fs::Permissions::from_mode(0o700))?;
-        [setup.volume.join("data"), setup.volume.clone()].iter().try_for_each(|path| chown(path, Some(4321), Some(4321)))?;
-        ends(&image, &setup)
+        let run_options = run_options("foreign");
+        fs::create_dir_all(run_options.volume.join("data"))?;
+        fs::set_permissions(&run_options.volume, fs::Permissions::from_mode(0o700))?;
+        [run_options.volume.join("data"), run_options.volume.clone()].iter().try_for_each(|path| chown(path, Some(4321), Some(4321)))?;
+        start_and_stop(&image, &run_options)
     });
-    steps.run("a read-only root file system", || ends(&image, &Setup { read_only: true, ..setup("read-only") }));
+    steps.run("a read-only root file system", || start_and_stop(&image, &RunOptions { read_only: true, ..run_options("read-only") }));
     steps.run("a user of its own", || {
-        let setup = Setup { uid: 1234, read_only: true, ..setup("user") };
-        fs::create_dir(&setup.volume)?;
-        chown(&setup.volume, Some(1234), Some(1234))?;
-        ends(&image, &setup)
+        let run_options = RunOptions { uid: 1234, read_only: true, ..run_options("user") };
+        fs::create_dir(&run_options.volume)?;
+        chown(&run_options.volume, Some(1234), Some(1234))?;
+        start_and_stop(&image, &run_options)
     });
-    steps.run("the original's settings file, which only root may read", || settings(&image, &setup("settings")));
+    steps.run("the original's settings file, which only root may read", || test_config_file(&image, &run_options("settings")));
     steps.run("a profile that allows io_uring", || {
-        let node = Node::start(&image, &Setup { io_uring: true, ..setup("profile") })?;
-        ensure!(!by_epoll(&node)?, "the gateway does not use it");
+        let container_node = ContainerNode::start(&image, &RunOptions { io_uring: true, ..run_options("profile") })?;
+        ensure!(!uses_epoll(&container_node)?, "the gateway does not use it");
         Ok(())
     });
-    steps.end()
+    steps.finish()
 }
 
 /// Builds the image with the programs of this tree.
-pub(crate) fn image(release: bool) -> anyhow::Result<Image> {
+pub(crate) fn build_image(release: bool) -> anyhow::Result<Image> {
     ensure!(nix::unistd::geteuid().is_root(), "containers need root");
     let root = root();
-    let built = programs(&root, Profile::of(release), &[])?;
-    let bar = spinner("the container image, by its Dockerfile");
-    let image = Image::build(&root, &built);
-    bar.finish_and_clear();
-    image
+    let bin_dir = build_programs(&root, Profile::from_release_flag(release), &[])?;
+    let progress = spinner("the container image, by its Dockerfile");
+    let build_image = Image::build(&root, &bin_dir);
+    progress.finish_and_clear();
+    build_image
 }
 
 /// Starts and stops a container.
-fn ends(image: &Image, setup: &Setup) -> anyhow::Result<()> {
-    drained(&mut Node::start(image, setup)?)
+fn start_and_stop(build_image: &Image, run_options: &RunOptions) -> anyhow::Result<()> {
+    stop_gracefully(&mut ContainerNode::start(build_image, run_options)?)
 }
 
-fn drained(node: &mut Node) -> anyhow::Result<()> {
-    let status = node.end("TERM")?;
-    ensure!(status.success(), "the stop ended with {status}\n{}", node.log());
+fn stop_gracefully(container_node: &mut ContainerNode) -> anyhow::Result<()> {
+    let status = container_node.kill_and_wait("TERM")?;
+    ensure!(status.success(), "the stop ended with {status}\n{}", container_node.log());
     Ok(())
 }
 
 /// Tests a container with the settings of the original's compose file: start, health check, requests from outside, kill, restart and stop.
-fn compose(image: &Image, setup: &Setup) -> anyhow::Result<()> {
-    let setup = Setup { env: ORIGINAL_ENV.split_whitespace().map(str::to_owned).collect(), ..setup.clone() };
+fn test_original_compose(build_image: &Image, run_options: &RunOptions) -> anyhow::Result<()> {
+    let run_options = RunOptions { env: ORIGINAL_ENV.split_whitespace().map(str::to_owned).collect(), ..run_options.clone() };
     // If the file to mount is missing, Docker creates a folder with its name.
-    fs::create_dir_all(setup.volume.join("wk.yaml"))?;
-    let mut node = Node::start(image, &setup)?;
-    node.until("the health check of the original passes", |node| Ok(node.exec(&["sh", "-c", ORIGINAL_CHECK])?.status.success()))?;
-    let status = node.exec(&["grep", "-E", "^(Uid|CapEff):", "/proc/1/status"])?.stdout;
+    fs::create_dir_all(run_options.volume.join("wk.yaml"))?;
+    let mut container_node = ContainerNode::start(build_image, &run_options)?;
+    container_node.wait_until("the health check of the original passes", |container_node| {
+        Ok(container_node.exec(&["sh", "-c", ORIGINAL_HEALTH_CHECK])?.status.success())
+    })?;
+    let status = container_node.exec(&["grep", "-E", "^(Uid|CapEff):", "/proc/1/status"])?.stdout;
     let status = String::from_utf8_lossy(&status).split_whitespace().collect::<Vec<_>>().join(" ");
     ensure!(status == "Uid: 5100 5100 5100 5100 CapEff: 0000000000000000", "the node has rights of root: {status}");
-    ensure!(by_epoll(&node)?, "`wkctl status` does not say that clients are served without io_uring");
-    node.until("`docker logs` shows what a daemon logs", |node| Ok(node.log().contains("accepting clients")))?;
+    ensure!(uses_epoll(&container_node)?, "`wkctl status` does not say that clients are served without io_uring");
+    container_node
+        .wait_until("`docker logs` shows what a daemon logs", |container_node| Ok(container_node.log().contains("accepting clients")))?;
 
-    reachable(&node)?;
-    let first = send(&node)?;
-    node.end("KILL")?;
-    drop(node);
-    let mut node = Node::start(image, &setup)?;
-    let second = send(&node)?;
-    drained(&mut node)?;
-    drop(node);
-    let node = Node::start(image, &setup)?;
-    let stored = stored(&node)?;
-    ensure!(stored == [first, second], "stored are {stored:?}, acknowledged were {first} and {second}");
+    check_ports(&container_node)?;
+    let first = send_message(&container_node)?;
+    container_node.kill_and_wait("KILL")?;
+    drop(container_node);
+    let mut container_node = ContainerNode::start(build_image, &run_options)?;
+    let second = send_message(&container_node)?;
+    stop_gracefully(&mut container_node)?;
+    drop(container_node);
+    let container_node = ContainerNode::start(build_image, &run_options)?;
+    let stored_message_ids = stored_message_ids(&container_node)?;
+    ensure!(stored_message_ids == [first, second], "stored are {stored_message_ids:?}, acknowledged were {first} and {second}");
     Ok(())
 }
 
-fn by_epoll(node: &Node) -> anyhow::Result<bool> {
-    Ok(String::from_utf8_lossy(&node.exec(&["wkctl", "status"])?.stdout).contains("works by epoll"))
+fn uses_epoll(container_node: &ContainerNode) -> anyhow::Result<bool> {
+    Ok(String::from_utf8_lossy(&container_node.exec(&["wkctl", "status"])?.stdout).contains("works by epoll"))
 }
 
 /// Checks that the two ports for clients and the port of the manager can be reached.
-fn reachable(node: &Node) -> anyhow::Result<()> {
-    TcpStream::connect((node.address(), 5100)).context("the port for clients, TCP")?;
-    let mut socket = TcpStream::connect((node.address(), 5200)).context("the port for clients, WebSocket")?;
-    socket.set_read_timeout(Some(PATIENCE))?;
-    socket.write_all(UPGRADE)?;
-    let mut answer = String::new();
-    BufReader::new(socket).read_line(&mut answer)?;
-    ensure!(answer.starts_with("HTTP/1.1 101"), "the port for clients, WebSocket: {answer}");
-    ensure!(curl(node, "5300/metrics", &[])?.contains("wk_"), "no metrics");
+fn check_ports(container_node: &ContainerNode) -> anyhow::Result<()> {
+    TcpStream::connect((container_node.address(), 5100)).context("the port for clients, TCP")?;
+    let mut socket = TcpStream::connect((container_node.address(), 5200)).context("the port for clients, WebSocket")?;
+    socket.set_read_timeout(Some(UPGRADE_TIMEOUT))?;
+    socket.write_all(WS_UPGRADE_REQUEST)?;
+    let mut response = String::new();
+    BufReader::new(socket).read_line(&mut response)?;
+    ensure!(response.starts_with("HTTP/1.1 101"), "the port for clients, WebSocket: {response}");
+    ensure!(curl(container_node, "5300/metrics", &[])?.contains("wk_"), "no metrics");
     Ok(())
 }
 
 /// Sends a message through the API. Returns its id.
-fn send(node: &Node) -> anyhow::Result<u64> {
+fn send_message(container_node: &ContainerNode) -> anyhow::Result<u64> {
     let channel = json!({ "channel_id": "g1", "channel_type": 2, "subscribers": ["ann", "ben"] });
-    curl(node, "5001/channel", &["--data", &channel.to_string()])?;
+    curl(container_node, "5001/channel", &["--data", &channel.to_string()])?;
     let message = json!({ "from_uid": "ben", "channel_id": "g1", "channel_type": 2, "payload": "aGVsbG8=" });
-    let answer: Value = serde_json::from_str(&curl(node, "5001/message/send", &["--data", &message.to_string()])?)?;
-    answer.pointer("/data/message_id").and_then(Value::as_u64).with_context(|| format!("no id in {answer}"))
+    let response: Value = serde_json::from_str(&curl(container_node, "5001/message/send", &["--data", &message.to_string()])?)?;
+    response.pointer("/data/message_id").and_then(Value::as_u64).with_context(|| format!("no id in {response}"))
 }
 
 /// Ids of the messages in the channel, oldest first.
-fn stored(node: &Node) -> anyhow::Result<Vec<u64>> {
-    let ask = json!({ "login_uid": "ann", "channel_id": "g1", "channel_type": 2, "limit": 10, "pull_mode": 1 });
-    let answer: Value = serde_json::from_str(&curl(node, "5001/channel/messagesync", &["--data", &ask.to_string()])?)?;
-    let messages = answer.get("messages").and_then(Value::as_array).with_context(|| format!("no messages in {answer}"))?;
-    Ok(messages.iter().filter_map(|m| m.get("message_id").and_then(Value::as_u64)).collect())
+fn stored_message_ids(container_node: &ContainerNode) -> anyhow::Result<Vec<u64>> {
+    let request = json!({ "login_uid": "ann", "channel_id": "g1", "channel_type": 2, "limit": 10, "pull_mode": 1 });
+    let response: Value = serde_json::from_str(&curl(container_node, "5001/channel/messagesync", &["--data", &request.to_string()])?)?;
+    let messages = response.get("messages").and_then(Value::as_array).with_context(|| format!("no messages in {response}"))?;
+    Ok(messages.iter().filter_map(|message| message.get("message_id").and_then(Value::as_u64)).collect())
 }
 
 /// Tests a configuration file that is mounted like a secret, at the path where the original expects it. The node must use the addresses in
 /// the file. Its relative `rootDir`, as in the original's sample file, must end up on the volume.
-fn settings(image: &Image, setup: &Setup) -> anyhow::Result<()> {
-    let file = setup.volume.with_extension("yaml");
+fn test_config_file(build_image: &Image, run_options: &RunOptions) -> anyhow::Result<()> {
+    let file = run_options.volume.with_extension("yaml");
     fs::write(&file, "mode: \"release\"\nrootDir: \"./wukongimdata\"\nhttpAddr: \"0.0.0.0:5009\"\nmanagerToken: secret\n")?;
     fs::set_permissions(&file, fs::Permissions::from_mode(0o600))?;
-    let node = Node::start(image, &Setup { settings: Some(file), ..setup.clone() })?;
-    let answer = curl(&node, "5009/health", &["--header", "token: secret"])?;
-    ensure!(answer.contains("ok"), "{answer}");
-    ensure!(setup.volume.join("wukongimdata/data/cluster").is_dir(), "the data is not on the volume");
+    let container_node = ContainerNode::start(build_image, &RunOptions { config_file: Some(file), ..run_options.clone() })?;
+    let response = curl(&container_node, "5009/health", &["--header", "token: secret"])?;
+    ensure!(response.contains("ok"), "{response}");
+    ensure!(run_options.volume.join("wukongimdata/data/cluster").is_dir(), "the data is not on the volume");
     Ok(())
 }
 
-fn curl(node: &Node, place: &str, arguments: &[&str]) -> anyhow::Result<String> {
+fn curl(container_node: &ContainerNode, port_and_path: &str, arguments: &[&str]) -> anyhow::Result<String> {
     let mut command = Command::new("curl");
     command.args(["--silent", "--show-error", "--fail-with-body", "--noproxy", "*", "--max-time", "20"]).args(arguments);
-    let output = command.arg(format!("http://{}:{place}", node.address())).output().context("run curl")?;
+    let output = command.arg(format!("http://{}:{port_and_path}", container_node.address())).output().context("run curl")?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    ensure!(output.status.success(), "{place}: {}{text}", String::from_utf8_lossy(&output.stderr));
+    ensure!(output.status.success(), "{port_and_path}: {}{text}", String::from_utf8_lossy(&output.stderr));
     Ok(text)
 }
 
@@ -192,7 +196,7 @@ mod tests {
 
     /// Runs the entrypoint with a configuration that names folders on the volume, on another mount, and in the image. Then prints their
     /// owners.
-    const NAMED: &str = r#"
+    const ENTRYPOINT_TEST_SCRIPT: &str = r#"
         mkdir -p bin home/wukongim/old mounted image/old
         touch home/wukongim/old/file image/old/file
         (cat /etc/passwd; echo wukongim:x:5100:5100::/:/bin/false) > passwd
@@ -205,16 +209,20 @@ mod tests {
     "#;
 
     #[test]
-    fn the_entrypoint_gives_the_node_no_folder_of_the_image() {
+    fn entrypoint_does_not_chown_image_folders() {
         if !nix::unistd::geteuid().is_root() {
             return eprintln!("skipped: only root can change the owner of folders");
         }
         let dir = tempfile::tempdir().unwrap();
         let entrypoint = root().join("scripts/entrypoint");
-        let output =
-            Command::new("unshare").args(["--mount", "sh", "-ec", NAMED]).arg(entrypoint).current_dir(dir.path()).output().unwrap();
-        let (said, owners) = (String::from_utf8_lossy(&output.stderr), String::from_utf8_lossy(&output.stdout));
-        assert_eq!(owners, "home/wukongim/old/file 5100\nmounted/file 5100\nimage/old/file 0\nimage/new 5100\n", "{said}");
-        assert!(said.contains("image/old is a folder of the image"), "{said}");
+        let output = Command::new("unshare")
+            .args(["--mount", "sh", "-ec", ENTRYPOINT_TEST_SCRIPT])
+            .arg(entrypoint)
+            .current_dir(dir.path())
+            .output()
+            .unwrap();
+        let (stderr, owners) = (String::from_utf8_lossy(&output.stderr), String::from_utf8_lossy(&output.stdout));
+        assert_eq!(owners, "home/wukongim/old/file 5100\nmounted/file 5100\nimage/old/file 0\nimage/new 5100\n", "{stderr}");
+        assert!(stderr.contains("image/old is a folder of the image"), "{stderr}");
     }
 }

@@ -7,13 +7,13 @@ use std::process::Command;
 
 use anyhow::{Context, bail};
 
-use crate::build::{Profile, folder, programs, target};
-use crate::steps::{cargo, loud, quiet, say};
+use crate::build::{Profile, bin_dir, build_programs, target_dir};
+use crate::steps::{cargo, print_status, run_quiet, run_verbose};
 use crate::third_party;
 use crate::workspace::root;
 
 /// Fixed version of cargo-deb, so that every machine builds the same package.
-const CARGO_DEB: &str = "3.8.0";
+const CARGO_DEB_VERSION: &str = "3.8.0";
 /// Shells whose completions are packed, as in the names of the files (`supervisor/Cargo.toml`).
 const SHELLS: [&str; 3] = ["bash", "zsh", "fish"];
 
@@ -35,45 +35,45 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
 /// Builds the programs and packs them.
 pub(crate) fn build(profile: Profile, output: Option<&Path>) -> anyhow::Result<()> {
     let root = root();
-    programs(&root, profile, &[])?;
-    pack(profile, &target(&root), output)
+    build_programs(&root, profile, &[])?;
+    pack(profile, &target_dir(&root), output)
 }
 
 /// Packs programs from a target folder. Packages that are not published are stripped and compressed quickly.
 pub(crate) fn pack(profile: Profile, target: &Path, output: Option<&Path>) -> anyhow::Result<()> {
     let root = root();
-    let built = folder(target, profile);
+    let bin_dir = bin_dir(target, profile);
     // Parallel runs must wait, because they would write manual pages and licences to the same folder.
-    let _alone = alone("package")?;
-    pages(&built)?;
-    third_party::write(&root, &built.join("deb/licences"))?;
-    let tool = tool(&root)?;
+    let _lock = lock_cache("package")?;
+    write_man_and_completions(&bin_dir)?;
+    third_party::write(&root, &bin_dir.join("deb/licences"))?;
+    let cargo_deb_dir = ensure_cargo_deb(&root)?;
     let mut command = cargo(&root)?;
     command.env("CARGO_TARGET_DIR", target);
     command.arg("deb").args(["--package", "wk-supervisor", "--no-build", "--profile", profile.name()]);
     if profile != Profile::Dist {
         command.args(["--strip", "--fast"]);
     }
-    command.args(output.iter().flat_map(|o| [Path::new("--output"), o]));
+    command.args(output.iter().flat_map(|path| [Path::new("--output"), path]));
     // `cargo deb` is found through PATH.
     #[expect(clippy::disallowed_methods, reason = "the path of the shell, for a tool")]
     let path = std::env::var("PATH").unwrap_or_default();
-    loud(command.env("PATH", format!("{}:{path}", tool.display())))
+    run_verbose(command.env("PATH", format!("{}:{path}", cargo_deb_dir.display())))
 }
 
 /// Writes manual pages and completions, which the programs generate from their definitions.
-fn pages(built: &Path) -> anyhow::Result<()> {
-    let dir = built.join("deb");
+fn write_man_and_completions(bin_dir: &Path) -> anyhow::Result<()> {
+    let dir = bin_dir.join("deb");
     let man = dir.join("man");
     if man.exists() {
         fs::remove_dir_all(&man)?;
     }
     fs::create_dir_all(&man)?;
     for program in ["wkctl", "wksupervisor"] {
-        quiet(Command::new(built.join(program)).arg("man").arg(&man))?;
+        run_quiet(Command::new(bin_dir.join(program)).arg("man").arg(&man))?;
     }
     for (program, shell) in ["wkctl", "wksupervisor"].into_iter().flat_map(|program| SHELLS.map(|shell| (program, shell))) {
-        let output = Command::new(built.join(program)).args(["completion", shell]).output().with_context(|| format!("run {program}"))?;
+        let output = Command::new(bin_dir.join(program)).args(["completion", shell]).output().with_context(|| format!("run {program}"))?;
         if !output.status.success() {
             bail!("{program} completion {shell} ended with {}", output.status);
         }
@@ -83,18 +83,18 @@ fn pages(built: &Path) -> anyhow::Result<()> {
 }
 
 /// Folder with cargo-deb, outside this source tree. Installs it if it is missing.
-fn tool(root: &Path) -> anyhow::Result<PathBuf> {
-    let _alone = alone("cargo-deb")?;
-    let dir = cache()?.join("cargo-deb").join(CARGO_DEB);
+fn ensure_cargo_deb(root: &Path) -> anyhow::Result<PathBuf> {
+    let _lock = lock_cache("cargo-deb")?;
+    let dir = cache_dir()?.join("cargo-deb").join(CARGO_DEB_VERSION);
     let bin = dir.join("bin");
     if !bin.join("cargo-deb").exists() {
-        say(&format!("installing cargo-deb {CARGO_DEB} into {}, once per machine", dir.display()));
+        print_status(&format!("installing cargo-deb {CARGO_DEB_VERSION} into {}, once per machine", dir.display()));
         // Build in a separate folder, not in the target folder of this tree.
         let build = dir.join("build");
-        loud(
+        run_verbose(
             Command::new("cargo")
                 .current_dir(root)
-                .args(["install", "cargo-deb", "--locked", "--version", CARGO_DEB, "--root"])
+                .args(["install", "cargo-deb", "--locked", "--version", CARGO_DEB_VERSION, "--root"])
                 .arg(&dir)
                 // A higher optimisation level would take longer to build, and cargo-deb would not pack faster.
                 .env("CARGO_PROFILE_RELEASE_OPT_LEVEL", "1")
@@ -105,18 +105,18 @@ fn tool(root: &Path) -> anyhow::Result<PathBuf> {
     Ok(bin)
 }
 
-/// Takes the lock for `what`, so that parallel runs do not create it at the same time. The lock is held while the file is open.
-pub(crate) fn alone(what: &str) -> anyhow::Result<File> {
-    let cache = cache()?;
-    fs::create_dir_all(&cache)?;
-    let lock = File::create(cache.join(format!("{what}.lock")))?;
-    lock.lock()?;
-    Ok(lock)
+/// Takes the lock for `name`, so that parallel runs do not create it at the same time. The lock is held while the file is open.
+pub(crate) fn lock_cache(name: &str) -> anyhow::Result<File> {
+    let dir = cache_dir()?;
+    fs::create_dir_all(&dir)?;
+    let file = File::create(dir.join(format!("{name}.lock")))?;
+    file.lock()?;
+    Ok(file)
 }
 
 /// Cache folder of this machine.
-pub(crate) fn cache() -> anyhow::Result<PathBuf> {
+pub(crate) fn cache_dir() -> anyhow::Result<PathBuf> {
     #[expect(clippy::disallowed_methods, reason = "variables of the shell, for tools")]
-    let cache = std::env::var("WK_CACHE").or_else(|_| std::env::var("HOME").map(|home| format!("{home}/.cache/wukongim")));
-    Ok(PathBuf::from(cache.context("no HOME")?))
+    let dir = std::env::var("WK_CACHE").or_else(|_| std::env::var("HOME").map(|home| format!("{home}/.cache/wukongim")));
+    Ok(PathBuf::from(dir.context("no HOME")?))
 }

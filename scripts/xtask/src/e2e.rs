@@ -5,8 +5,8 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, bail};
 
-use crate::build::{Profile, programs};
-use crate::steps::{cargo, loud, spinner};
+use crate::build::{Profile, build_programs};
+use crate::steps::{cargo, run_verbose, spinner};
 use crate::workspace::root;
 
 #[derive(Debug, clap::Args)]
@@ -49,34 +49,34 @@ pub(crate) struct StormOptions {
 /// Runs the tests of whole nodes once.
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let root = root();
-    let bin_dir = programs(&root, Profile::of(options.release), &[])?;
-    let mut command = test(&root, "e2e", options.release)?;
+    let bin_dir = build_programs(&root, Profile::from_release_flag(options.release), &[])?;
+    let mut command = test_command(&root, "e2e", options.release)?;
     command.env("WK_BIN_DIR", bin_dir);
     if !options.no_sdks {
-        command.env("WK_SDK_DIR", sdks(&root)?);
-        command.env("WK_PLUGINS_DIR", plugins(&root)?);
+        command.env("WK_SDK_DIR", prepare_sdks(&root)?);
+        command.env("WK_PLUGINS_DIR", prepare_plugins(&root)?);
     }
     command.arg(format!("--test-threads={}", options.threads)).args(&options.filter);
-    loud(&mut command)
+    run_verbose(&mut command)
 }
 
 /// Runs the storm tests. `daemons/tests/storm/main.rs` defines the names of the variables.
 pub(crate) fn storm(options: &StormOptions) -> anyhow::Result<()> {
     let root = root();
-    let bin_dir = programs(&root, Profile::of(options.release), &[])?;
-    let mut command = test(&root, "storm", options.release)?;
-    command.env("WK_BIN_DIR", bin_dir).env("WK_PLUGINS_DIR", plugins(&root)?);
-    let numbers = [("WK_STORM_SEED", options.seed), ("WK_STORM_ROUNDS", options.rounds), ("WK_STORM_LIMIT_MS", options.limit)];
-    command.envs(numbers.into_iter().filter_map(|(name, n)| Some((name, n?.to_string()))));
-    let words = [("WK_STORM_SCENARIO", &options.scenario), ("WK_STORM_FAULT", &options.fault)];
-    command.envs(words.into_iter().filter_map(|(name, word)| Some((name, word.as_ref()?))));
+    let bin_dir = build_programs(&root, Profile::from_release_flag(options.release), &[])?;
+    let mut command = test_command(&root, "storm", options.release)?;
+    command.env("WK_BIN_DIR", bin_dir).env("WK_PLUGINS_DIR", prepare_plugins(&root)?);
+    let numeric_vars = [("WK_STORM_SEED", options.seed), ("WK_STORM_ROUNDS", options.rounds), ("WK_STORM_LIMIT_MS", options.limit)];
+    command.envs(numeric_vars.into_iter().filter_map(|(name, n)| Some((name, n?.to_string()))));
+    let text_vars = [("WK_STORM_SCENARIO", &options.scenario), ("WK_STORM_FAULT", &options.fault)];
+    command.envs(text_vars.into_iter().filter_map(|(name, value)| Some((name, value.as_ref()?))));
     command.args(["--test-threads=1", "--nocapture"]);
-    loud(&mut command)
+    run_verbose(&mut command)
 }
 
 /// Builds the `cargo test` command for one test program, ending with `--`. It selects the whole workspace, so that dependencies have the
 /// same features as with `cargo test --workspace` and are not built again.
-fn test(root: &Path, name: &str, release: bool) -> anyhow::Result<Command> {
+fn test_command(root: &Path, name: &str, release: bool) -> anyhow::Result<Command> {
     let mut command = cargo(root)?;
     command.args(["test", "--workspace", "--test", name, "--features", "wk-node-tests/e2e"]);
     if release {
@@ -87,25 +87,25 @@ fn test(root: &Path, name: &str, release: bool) -> anyhow::Result<Command> {
 }
 
 /// Folder of the prepared SDKs.
-pub(crate) fn sdks(root: &Path) -> anyhow::Result<String> {
-    prepared(root, "scripts/sdks", "WK_SDK_DIR")
+pub(crate) fn prepare_sdks(root: &Path) -> anyhow::Result<String> {
+    run_prepare_script(root, "scripts/sdks", "WK_SDK_DIR")
 }
 
 /// Folder of the plugins that are built with the original's kit.
-pub(crate) fn plugins(root: &Path) -> anyhow::Result<String> {
-    prepared(root, "scripts/plugins", "WK_PLUGINS_DIR")
+pub(crate) fn prepare_plugins(root: &Path) -> anyhow::Result<String> {
+    run_prepare_script(root, "scripts/plugins", "WK_PLUGINS_DIR")
 }
 
 /// Runs a script that prepares a folder and prints its path in the last line.
-fn prepared(root: &Path, script: &str, variable: &str) -> anyhow::Result<String> {
-    let bar = spinner(script);
+fn run_prepare_script(root: &Path, script: &str, variable: &str) -> anyhow::Result<String> {
+    let progress = spinner(script);
     let output = Command::new(root.join(script)).stderr(Stdio::inherit()).output().with_context(|| format!("run {script}"))?;
-    bar.finish_and_clear();
+    progress.finish_and_clear();
     if !output.status.success() {
         bail!("{script} ended with {}", output.status);
     }
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let line = format!("export {variable}=");
-    let dir = text.lines().rev().find_map(|l| l.strip_prefix(&line)).with_context(|| format!("{script} names no folder"))?;
+    let prefix = format!("export {variable}=");
+    let dir = text.lines().rev().find_map(|line| line.strip_prefix(&prefix)).with_context(|| format!("{script} names no folder"))?;
     Ok(dir.to_owned())
 }

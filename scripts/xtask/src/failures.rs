@@ -5,16 +5,16 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 
-use crate::steps::say;
+use crate::steps::print_status;
 
 /// Maximum number of failures to show for one output.
 const SHOWN_MAX: usize = 20;
 /// First and last lines to show of one failure. The first say what failed, the last say why. Between them, a test may print the whole
 /// output of a node.
-const FIRST: usize = 6;
-const LAST: usize = 8;
+const HEAD_LINES: usize = 6;
+const TAIL_LINES: usize = 8;
 /// Longest line. Unit: characters.
-const WIDTH: usize = 240;
+const LINE_CHARS_MAX: usize = 240;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
@@ -24,7 +24,7 @@ pub(crate) struct Options {
 
 /// Prints the failures in a file.
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
-    say(&of(&read(&options.file)?));
+    print_status(&summarize(&read(&options.file)?));
     Ok(())
 }
 
@@ -34,30 +34,30 @@ fn read(file: &Path) -> anyhow::Result<String> {
 }
 
 /// Failures in an output. If there are none, the first compiler error, or the end of the output.
-fn of(output: &str) -> String {
+fn summarize(output: &str) -> String {
     let lines: Vec<&str> = output.lines().collect();
-    let (mut found, mut open) = (Vec::new(), None);
+    let (mut found, mut failure_start) = (Vec::new(), None);
     // After its line "Summary", nextest repeats the names of the failed tests. If it is called again, a line "Starting" follows.
     let mut in_summary = false;
-    for (at, line) in lines.iter().enumerate() {
+    for (index, line) in lines.iter().enumerate() {
         in_summary = has_status(line, "Summary") || (in_summary && !has_status(line, "Starting"));
-        if let Some(start) = open.filter(|_| begins(line) || ends(line)) {
-            found.push(short(&lines[start..at]));
-            open = None;
+        if let Some(start) = failure_start.filter(|_| is_failure_start(line) || is_failure_end(line)) {
+            found.push(abbreviate(&lines[start..index]));
+            failure_start = None;
         }
-        if begins(line) && !in_summary {
-            open = Some(at);
+        if is_failure_start(line) && !in_summary {
+            failure_start = Some(index);
         }
     }
-    found.extend(open.map(|start| short(&lines[start..])));
+    found.extend(failure_start.map(|start| abbreviate(&lines[start..])));
     if found.is_empty() {
         let error = lines.windows(2).position(|pair| pair[0].starts_with("error") && pair[1].trim_start().starts_with("--> "));
-        return short(&lines[error.unwrap_or(lines.len().saturating_sub(FIRST + LAST))..]);
+        return abbreviate(&lines[error.unwrap_or(lines.len().saturating_sub(HEAD_LINES + TAIL_LINES))..]);
     }
-    let more = found.len().saturating_sub(SHOWN_MAX);
+    let omitted = found.len().saturating_sub(SHOWN_MAX);
     found.truncate(SHOWN_MAX);
-    if more > 0 {
-        found.push(format!("... and {more} more"));
+    if omitted > 0 {
+        found.push(format!("... and {omitted} more"));
     }
     found.join("\n\n")
 }
@@ -69,13 +69,13 @@ fn has_status(line: &str, status: &str) -> bool {
 }
 
 /// Whether a failure begins here: of a Rust test, of a page test, or of a check.
-fn begins(line: &str) -> bool {
-    let failed = ["FAIL", "TIMEOUT", "TMT", "SIGABRT", "ABRT", "SIGSEGV", "SEGV"];
-    failed.iter().any(|status| has_status(line, status)) || line.starts_with("test at ") || line.starts_with("  FAIL  ")
+fn is_failure_start(line: &str) -> bool {
+    let fail_statuses = ["FAIL", "TIMEOUT", "TMT", "SIGABRT", "ABRT", "SIGSEGV", "SEGV"];
+    fail_statuses.iter().any(|status| has_status(line, status)) || line.starts_with("test at ") || line.starts_with("  FAIL  ")
 }
 
 /// Whether this line ends a failure, because something else begins.
-fn ends(line: &str) -> bool {
+fn is_failure_end(line: &str) -> bool {
     let steps = ["  ok    ", "  ...   ", "  warn  ", "  FLAKY ", "────"];
     steps.iter().any(|start| line.starts_with(start)) || ["PASS", "SLOW", "LEAK"].iter().any(|status| has_status(line, status))
 }
@@ -87,24 +87,24 @@ fn is_boilerplate(text: &str) -> bool {
 }
 
 /// First and last lines of a failure, without backtraces.
-fn short(lines: &[&str]) -> String {
-    let mut in_frames = false;
-    let mut words: Vec<String> = Vec::new();
+fn abbreviate(lines: &[&str]) -> String {
+    let mut in_backtrace = false;
+    let mut kept_lines: Vec<String> = Vec::new();
     for line in lines {
         let text = line.trim();
-        in_frames = text.eq_ignore_ascii_case("stack backtrace:") || (in_frames && is_frame(text));
-        if !in_frames && !is_boilerplate(text) {
-            words.push(line.chars().take(WIDTH).collect());
+        in_backtrace = text.eq_ignore_ascii_case("stack backtrace:") || (in_backtrace && is_backtrace_frame(text));
+        if !in_backtrace && !is_boilerplate(text) {
+            kept_lines.push(line.chars().take(LINE_CHARS_MAX).collect());
         }
     }
-    if words.len() > FIRST + LAST + 1 {
-        drop(words.splice(FIRST..words.len() - LAST, ["    ...".to_owned()]));
+    if kept_lines.len() > HEAD_LINES + TAIL_LINES + 1 {
+        drop(kept_lines.splice(HEAD_LINES..kept_lines.len() - TAIL_LINES, ["    ...".to_owned()]));
     }
-    words.join("\n")
+    kept_lines.join("\n")
 }
 
 /// Whether a line belongs to a backtrace that has begun: `  12: name` or `  at place`.
-fn is_frame(text: &str) -> bool {
+fn is_backtrace_frame(text: &str) -> bool {
     text.is_empty() || text.starts_with("at ") || text.split_once(": ").is_some_and(|(n, _)| n.bytes().all(|b| b.is_ascii_digit()))
 }
 

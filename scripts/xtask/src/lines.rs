@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, ensure};
 use comfy_table::{CellAlignment, Table, presets};
 
-use crate::workspace::{Source, files, root};
+use crate::workspace::{SourceFile, files, root};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
@@ -41,41 +41,45 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let mut table = Table::new();
     table.load_style(presets::ASCII_MARKDOWN);
     table.set_header(["crate", "code lines", "tests", "files"]);
-    let mut sum = Size::default();
+    let mut total = Size::default();
     for (name, size) in &sizes {
-        sum.add(*size);
+        total.add(*size);
         table.add_row([name.clone(), size.code.to_string(), size.tests.to_string(), size.files.to_string()]);
     }
-    table.add_row(["all".to_owned(), sum.code.to_string(), sum.tests.to_string(), sum.files.to_string()]);
+    table.add_row(["all".to_owned(), total.code.to_string(), total.tests.to_string(), total.files.to_string()]);
     table.column_iter_mut().skip(1).for_each(|column| column.set_cell_alignment(CellAlignment::Right));
     writeln!(std::io::stdout(), "{table}").context("print")
 }
 
-fn unpack(commit: &str, into: &Path) -> anyhow::Result<()> {
+fn unpack(commit: &str, dest: &Path) -> anyhow::Result<()> {
     let mut archive =
         Command::new("git").current_dir(root()).args(["archive", commit]).stdout(Stdio::piped()).spawn().context("run git")?;
-    let text = archive.stdout.take().context("git archive says nothing")?;
-    let unpacked = Command::new("tar").arg("-x").current_dir(into).stdin(text).status().context("run tar")?;
+    let stdout = archive.stdout.take().context("git archive says nothing")?;
+    let unpacked = Command::new("tar").arg("-x").current_dir(dest).stdin(stdout).status().context("run tar")?;
     ensure!(archive.wait()?.success() && unpacked.success(), "{commit} cannot be unpacked");
     Ok(())
 }
 
 /// Sizes by crate. A file belongs to the nearest folder above it that has a `Cargo.toml`.
-fn sizes(sources: &[Source], manifests: &[Source]) -> BTreeMap<String, Size> {
-    let crates: BTreeSet<&str> = manifests.iter().filter_map(|m| m.path.strip_suffix("/Cargo.toml")).collect();
-    let only_tests: BTreeSet<String> = sources.iter().flat_map(test_modules).collect();
+fn sizes(sources: &[SourceFile], manifests: &[SourceFile]) -> BTreeMap<String, Size> {
+    let crates: BTreeSet<&str> = manifests.iter().filter_map(|manifest| manifest.path.strip_suffix("/Cargo.toml")).collect();
+    let test_only_modules: BTreeSet<String> = sources.iter().flat_map(test_modules).collect();
     let mut sizes: BTreeMap<String, Size> = BTreeMap::new();
-    for source in sources {
-        let Some(home) = Path::new(&source.path).ancestors().filter_map(Path::to_str).find(|dir| crates.contains(dir)) else { continue };
-        let inside = source.path.strip_prefix(home).unwrap_or_default();
-        let tests = ["/tests", "/benches", "/examples", "/fuzz"].iter().any(|dir| inside.starts_with(dir))
-            || home.ends_with("/tests")
-            || inside.ends_with("/tests.rs")
-            || inside.contains("/tests/")
-            || only_tests.iter().any(|module| source.path.strip_prefix(module.as_str()).is_some_and(|rest| rest.starts_with(['.', '/'])));
-        sizes.entry(home.to_owned()).or_default().add(Size {
-            code: if tests { 0 } else { code_lines(&source.text) },
-            tests: source.text.lines().filter(|line| is_test(line.trim())).count(),
+    for source_file in sources {
+        let Some(crate_dir) = Path::new(&source_file.path).ancestors().filter_map(Path::to_str).find(|dir| crates.contains(dir)) else {
+            continue;
+        };
+        let relative = source_file.path.strip_prefix(crate_dir).unwrap_or_default();
+        let is_test_file = ["/tests", "/benches", "/examples", "/fuzz"].iter().any(|dir| relative.starts_with(dir))
+            || crate_dir.ends_with("/tests")
+            || relative.ends_with("/tests.rs")
+            || relative.contains("/tests/")
+            || test_only_modules
+                .iter()
+                .any(|module| source_file.path.strip_prefix(module.as_str()).is_some_and(|rest| rest.starts_with(['.', '/'])));
+        sizes.entry(crate_dir.to_owned()).or_default().add(Size {
+            code: if is_test_file { 0 } else { code_lines(&source_file.text) },
+            tests: source_file.text.lines().filter(|line| is_test(line.trim())).count(),
             files: 1,
         });
     }
@@ -87,10 +91,10 @@ fn is_test(line: &str) -> bool {
 }
 
 /// Paths, without extension, of modules that a file declares only for tests.
-fn test_modules(source: &Source) -> Vec<String> {
-    let stem = source.path.strip_suffix(".rs").unwrap_or(&source.path);
+fn test_modules(source_file: &SourceFile) -> Vec<String> {
+    let stem = source_file.path.strip_suffix(".rs").unwrap_or(&source_file.path);
     let folder = ["/lib", "/main", "/mod"].iter().find_map(|root| stem.strip_suffix(root)).unwrap_or(stem);
-    let lines: Vec<&str> = source.text.lines().map(str::trim).collect();
+    let lines: Vec<&str> = source_file.text.lines().map(str::trim).collect();
     let declared = lines.windows(2).filter(|pair| pair[0] == "#[cfg(test)]").filter_map(|pair| pair[1].strip_suffix(';'));
     declared.filter_map(|item| item.rsplit_once("mod ")).map(|(_, name)| format!("{folder}/{name}")).collect()
 }
@@ -98,26 +102,26 @@ fn test_modules(source: &Source) -> Vec<String> {
 /// Number of lines that are neither blank nor comments nor test code. The text is formatted, so an item ends at the first closing line with
 /// the same indentation.
 fn code_lines(text: &str) -> usize {
-    let (mut count, mut comment) = (0, false);
+    let (mut count, mut in_block_comment) = (0, false);
     let mut lines = text.lines();
     while let Some(line) = lines.next() {
-        let bare = line.trim();
-        if comment || bare.starts_with("/*") {
-            comment = !bare.ends_with("*/");
-        } else if bare == "#[cfg(test)]" {
+        let trimmed = line.trim();
+        if in_block_comment || trimmed.starts_with("/*") {
+            in_block_comment = !trimmed.ends_with("*/");
+        } else if trimmed == "#[cfg(test)]" {
             skip_item(&mut lines, line.len() - line.trim_start().len());
-        } else if !bare.is_empty() && !bare.starts_with("//") {
+        } else if !trimmed.is_empty() && !trimmed.starts_with("//") {
             count += 1;
         }
     }
     count
 }
 
-fn skip_item<'a>(lines: &mut impl Iterator<Item = &'a str>, depth: usize) {
+fn skip_item<'a>(lines: &mut impl Iterator<Item = &'a str>, indent: usize) {
     for line in lines {
-        let bare = line.trim();
-        let own = line.len() - line.trim_start().len() == depth && !bare.starts_with(['#', '/']);
-        if own && (bare.ends_with([';', ',']) || bare.starts_with('}') || bare.ends_with('}')) {
+        let trimmed = line.trim();
+        let same_indent = line.len() - line.trim_start().len() == indent && !trimmed.starts_with(['#', '/']);
+        if same_indent && (trimmed.ends_with([';', ',']) || trimmed.starts_with('}') || trimmed.ends_with('}')) {
             return;
         }
     }
@@ -128,15 +132,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blanks_comments_and_tests_are_no_code() {
+    fn code_lines_exclude_blanks_comments_and_tests() {
         let text = "//! Head.\n\nuse a::b;\n\n#[cfg(test)]\nmod late;\n/// What.\nfn f() {\n    g(); // why\n}\n\n#[cfg(test)]\nmod tests {\n    fn h() {}\n}\n";
         assert_eq!(code_lines(text), 4);
         assert_eq!(code_lines("/* a\n b */\nx\n#[cfg(test)]\npub(super) fn ready() -> A {\n    b()\n}\ny\n"), 2);
     }
 
     #[test]
-    fn a_file_belongs_to_the_nearest_crate() {
-        let file = |path: &str, text: &str| Source { path: path.into(), text: text.into() };
+    fn file_belongs_to_nearest_crate() {
+        let file = |path: &str, text: &str| SourceFile { path: path.into(), text: text.into() };
         let manifests = ["a/Cargo.toml", "a/b/Cargo.toml"].map(|path| file(path, ""));
         let sources = [
             file("a/src/lib.rs", "#[cfg(test)]\nmod late;\nx\n"),

@@ -8,18 +8,18 @@ mod bench;
 mod boot;
 mod build;
 mod check;
+mod conformance;
 mod container;
 mod deb;
-mod debian;
 mod e2e;
 mod failures;
-mod guided;
-mod judge;
+mod install_test;
 mod lines;
-mod metrics;
+mod metrics_doc;
 mod pages;
-mod places;
+mod pgo;
 mod release;
+mod rootfs;
 mod rules;
 mod steps;
 mod third_party;
@@ -45,7 +45,7 @@ enum Command {
     /// Whole-system tests with the real binaries (development profile) and the published SDKs
     E2e(e2e::Options),
     /// Compares a node with the recorded answers of the original
-    Judge(judge::Options),
+    Judge(conformance::Options),
     /// Tests the web pages of a node in Chromium
     Pages(pages::Options),
     /// Kills and stops processes under load, and checks that no guarantee is violated
@@ -59,7 +59,7 @@ enum Command {
     /// Builds the container image and runs it as Docker would
     Container(container::Options),
     /// Starts a node from source, package, `cargo install` and image, and chats with each
-    Places(places::Options),
+    Places(install_test::Options),
     /// Measures a node (profile `dist`) and prints JSON lines
     Bench(bench::Options),
     /// Counts code lines, tests and files of each crate of a commit
@@ -73,14 +73,14 @@ fn main() -> ExitCode {
         Command::Check(options) => check::check(&options),
         Command::Fix => check::fix(),
         Command::E2e(options) => e2e::run(&options),
-        Command::Judge(options) => judge::run(&options),
+        Command::Judge(options) => conformance::run(&options),
         Command::Pages(options) => pages::run(&options),
         Command::Storm(options) => e2e::storm(&options),
         Command::Boot(options) => boot::run(&options),
         Command::Deb(options) => deb::run(&options),
         Command::Release(options) => release::run(&options),
         Command::Container(options) => container::run(&options),
-        Command::Places(options) => places::run(&options),
+        Command::Places(options) => install_test::run(&options),
         Command::Bench(options) => bench::run(&options),
         Command::Lines(options) => lines::run(&options),
         Command::Failures(options) => failures::run(&options),
@@ -88,7 +88,7 @@ fn main() -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(err) => {
-            steps::say(&format!("error: {err:#}"));
+            steps::print_status(&format!("error: {err:#}"));
             ExitCode::FAILURE
         }
     }

@@ -9,9 +9,9 @@ use std::time::Instant;
 
 use anyhow::{Context, ensure};
 
-use crate::build::{Profile, programs};
-use crate::e2e::sdks;
-use crate::steps::{attempt, loud, quiet, report};
+use crate::build::{Profile, build_programs};
+use crate::e2e::prepare_sdks;
+use crate::steps::{report, run_quiet, run_verbose, run_with_retry};
 use crate::workspace::root;
 
 #[derive(Debug, clap::Args)]
@@ -29,7 +29,7 @@ pub(crate) struct Options {
 
 /// Arguments for the type checker. It checks the scripts as they are, without a build step. Scripts of a page can use the browser, and
 /// tests can also use Node.
-const TYPES: [&str; 12] = [
+const TSC_ARGS: [&str; 12] = [
     "--noEmit",
     "--allowJs",
     "--checkJs",
@@ -47,7 +47,7 @@ const TYPES: [&str; 12] = [
 /// Builds the programs, checks the scripts, and runs one file of tests for each core.
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let root = root();
-    let (bin_dir, sdk) = (programs(&root, Profile::Dev, &[])?, PathBuf::from(sdks(&root)?));
+    let (bin_dir, sdk) = (build_programs(&root, Profile::Dev, &[])?, PathBuf::from(prepare_sdks(&root)?));
     let manager = root.join("daemons/api/manager/assets");
     let demo = root.join("daemons/api/assets");
     let tests = root.join("daemons/api/tests/pages");
@@ -56,33 +56,33 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         command.args((!program.is_empty()).then(|| sdk.join(program)));
         command
     };
-    for (scripts, types) in [(scripts(&manager)?, ""), (scripts(&demo)?, ""), (scripts(&tests)?, "node")] {
+    for (scripts, types) in [(find_scripts(&manager)?, ""), (find_scripts(&demo)?, ""), (find_scripts(&tests)?, "node")] {
         let mut command = node("node_modules/typescript/bin/tsc");
-        command.args(TYPES).arg("--typeRoots").arg(sdk.join("node_modules/@types")).args(["--types", types]).args(scripts);
-        loud(&mut command)?;
+        command.args(TSC_ARGS).arg("--typeRoots").arg(sdk.join("node_modules/@types")).args(["--types", types]).args(scripts);
+        run_verbose(&mut command)?;
     }
-    let wanted = |path: &PathBuf| {
+    let is_selected = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         name.ends_with(".test.mjs") && options.only.as_ref().is_none_or(|only| name.contains(only.as_str()))
     };
-    let mut files: Vec<PathBuf> = scripts(&tests)?.into_iter().filter(wanted).collect();
+    let mut files: Vec<PathBuf> = find_scripts(&tests)?.into_iter().filter(is_selected).collect();
     ensure!(!files.is_empty(), "no file of {} has this in its name", tests.display());
     // Start the largest files first, so that no core is idle at the end.
     files.sort_by_cached_key(|file| Reverse(file.metadata().map_or(0, |metadata| metadata.len())));
-    in_parallel(&files, |name, file| {
+    run_in_parallel(&files, |name, file| {
         let mut command = node("");
         // Every wait in the tests has its own deadline. This timeout ends tests that hang anyway. Unit: ms.
         command.args(["--test", "--test-reporter=spec", "--test-timeout=1200000"]);
         command.args(options.test.iter().map(|name| format!("--test-name-pattern={name}"))).arg(file);
         command.env("WK_BIN_DIR", &bin_dir).env("WK_SDK_DIR", &sdk);
-        attempt(name, options.retry, || quiet(&mut command))
+        run_with_retry(name, options.retry, || run_quiet(&mut command))
     })
 }
 
 /// Calls `test` with the name and path of each file, on one thread for each core, and reports the results.
-fn in_parallel(files: &[PathBuf], test: impl Fn(&str, &Path) -> anyhow::Result<()> + Sync) -> anyhow::Result<()> {
+fn run_in_parallel(files: &[PathBuf], test: impl Fn(&str, &Path) -> anyhow::Result<()> + Sync) -> anyhow::Result<()> {
     let (next, failed) = (AtomicUsize::new(0), AtomicUsize::new(0));
-    let work = || {
+    let worker = || {
         while let Some(file) = files.get(next.fetch_add(1, Ordering::Relaxed)) {
             let (name, started) = (file.file_name().unwrap_or_default().to_string_lossy(), Instant::now());
             let outcome = test(&name, file);
@@ -92,7 +92,7 @@ fn in_parallel(files: &[PathBuf], test: impl Fn(&str, &Path) -> anyhow::Result<(
     };
     thread::scope(|scope| {
         for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
-            scope.spawn(work);
+            scope.spawn(worker);
         }
     });
     let failed = failed.into_inner();
@@ -101,12 +101,12 @@ fn in_parallel(files: &[PathBuf], test: impl Fn(&str, &Path) -> anyhow::Result<(
 }
 
 /// Scripts in a folder and its subfolders, sorted by name.
-fn scripts(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
+fn find_scripts(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(folder).with_context(|| folder.display().to_string())? {
         let path = entry?.path();
         if path.is_dir() {
-            found.extend(scripts(&path)?);
+            found.extend(find_scripts(&path)?);
         } else if path.extension().is_some_and(|kind| kind == "js" || kind == "mjs") {
             found.push(path);
         }

@@ -11,7 +11,7 @@ use anyhow::{Context, bail};
 use indicatif::{ProgressBar, ProgressStyle};
 
 /// Writes a line to standard error. Standard output is for results.
-pub(crate) fn say(line: &str) {
+pub(crate) fn print_status(line: &str) {
     // A write error means that standard error is closed.
     drop(writeln!(std::io::stderr(), "{line}"));
 }
@@ -20,7 +20,7 @@ pub(crate) fn say(line: &str) {
 #[derive(Debug, Default)]
 pub(crate) struct Steps {
     failed: Vec<String>,
-    done: usize,
+    total: usize,
 }
 
 impl Steps {
@@ -31,19 +31,19 @@ impl Steps {
         let outcome = step();
         spinner.finish_and_clear();
         report(name, started, &outcome);
-        self.done += 1;
+        self.total += 1;
         if outcome.is_err() {
             self.failed.push(name.to_owned());
         }
     }
 
     /// Reports the total result.
-    pub(crate) fn end(self) -> anyhow::Result<()> {
+    pub(crate) fn finish(self) -> anyhow::Result<()> {
         if self.failed.is_empty() {
-            say(&format!("{} checks passed", self.done));
+            print_status(&format!("{} checks passed", self.total));
             return Ok(());
         }
-        bail!("{} of {} checks failed: {}", self.failed.len(), self.done, self.failed.join(", "))
+        bail!("{} of {} checks failed: {}", self.failed.len(), self.total, self.failed.join(", "))
     }
 }
 
@@ -51,27 +51,27 @@ impl Steps {
 pub(crate) fn report(name: &str, started: Instant, outcome: &anyhow::Result<()>) {
     let seconds = started.elapsed().as_secs_f64();
     match outcome {
-        Ok(()) => say(&format!("  ok    {name} ({seconds:.1} s)")),
-        Err(err) => say(&format!("  FAIL  {name} ({seconds:.1} s)\n{err:#}")),
+        Ok(()) => print_status(&format!("  ok    {name} ({seconds:.1} s)")),
+        Err(err) => print_status(&format!("  FAIL  {name} ({seconds:.1} s)\n{err:#}")),
     }
 }
 
 /// Runs a test of a whole node. With `retry`, a failed test is repeated once. If it then passes, a line reports it as flaky in the same way
 /// as nextest does, and `scripts/test` lists it in its summary.
-pub(crate) fn attempt(name: &str, retry: bool, mut test: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {
+pub(crate) fn run_with_retry(name: &str, retry: bool, mut test: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {
     match test() {
-        Err(err) if retry => say(&format!("  FAIL  {name}, first attempt\n{err:#}")),
+        Err(err) if retry => print_status(&format!("  FAIL  {name}, first attempt\n{err:#}")),
         outcome => return outcome,
     }
     test()?;
-    say(&format!("  FLAKY {name}"));
+    print_status(&format!("  FLAKY {name}"));
     Ok(())
 }
 
 /// A spinner with the elapsed time. Without a terminal, prints a plain line.
 pub(crate) fn spinner(name: &str) -> ProgressBar {
     if !std::io::stderr().is_terminal() {
-        say(&format!("  ...   {name}"));
+        print_status(&format!("  ...   {name}"));
         return ProgressBar::hidden();
     }
     let style = ProgressStyle::with_template("  {spinner} {msg} {elapsed}").unwrap_or_else(|_| ProgressStyle::default_spinner());
@@ -87,8 +87,8 @@ pub(crate) fn cargo(root: &Path) -> anyhow::Result<Command> {
     command.current_dir(root);
     #[expect(clippy::disallowed_methods, reason = "a variable of the build, not of a daemon")]
     if std::env::var_os("ROCKSDB_LIB_DIR").is_none() {
-        static LIBRARY: OnceLock<Option<String>> = OnceLock::new();
-        let dir = LIBRARY.get_or_init(|| rocksdb(root)).clone().context("scripts/rocksdb failed")?;
+        static LIB_DIR: OnceLock<Option<String>> = OnceLock::new();
+        let dir = LIB_DIR.get_or_init(|| rocksdb_lib_dir(root)).clone().context("scripts/rocksdb failed")?;
         command.env("ROCKSDB_LIB_DIR", dir).env("ROCKSDB_STATIC", "1");
     }
     Ok(command)
@@ -96,34 +96,34 @@ pub(crate) fn cargo(root: &Path) -> anyhow::Result<Command> {
 
 /// Folder of the RocksDB library. The script prints `export ROCKSDB_LIB_DIR='...' ROCKSDB_STATIC=1`, and its progress goes to standard
 /// error.
-fn rocksdb(root: &Path) -> Option<String> {
+fn rocksdb_lib_dir(root: &Path) -> Option<String> {
     let output = Command::new(root.join("scripts/rocksdb")).stderr(Stdio::inherit()).output().ok()?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let dir = text.lines().find_map(|l| l.strip_prefix("export ROCKSDB_LIB_DIR='")?.split_once('\''))?.0;
+    let dir = text.lines().find_map(|line| line.strip_prefix("export ROCKSDB_LIB_DIR='")?.split_once('\''))?.0;
     output.status.success().then(|| dir.to_owned())
 }
 
 /// Runs a command and shows its output only if it fails.
-pub(crate) fn quiet(command: &mut Command) -> anyhow::Result<()> {
-    let output = command.stdin(Stdio::null()).output().with_context(|| format!("run {}", shown(command)))?;
+pub(crate) fn run_quiet(command: &mut Command) -> anyhow::Result<()> {
+    let output = command.stdin(Stdio::null()).output().with_context(|| format!("run {}", command_line(command)))?;
     if output.status.success() {
         return Ok(());
     }
     let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    bail!("{} ended with {}\n{}", shown(command), output.status, text.trim_end())
+    bail!("{} ended with {}\n{}", command_line(command), output.status, text.trim_end())
 }
 
 /// Runs a command and shows its output.
-pub(crate) fn loud(command: &mut Command) -> anyhow::Result<()> {
-    say(&format!("$ {}", shown(command)));
-    let status = command.status().with_context(|| format!("run {}", shown(command)))?;
+pub(crate) fn run_verbose(command: &mut Command) -> anyhow::Result<()> {
+    print_status(&format!("$ {}", command_line(command)));
+    let status = command.status().with_context(|| format!("run {}", command_line(command)))?;
     if !status.success() {
-        bail!("{} ended with {status}", shown(command));
+        bail!("{} ended with {status}", command_line(command));
     }
     Ok(())
 }
 
-fn shown(command: &Command) -> String {
+fn command_line(command: &Command) -> String {
     let words = std::iter::once(command.get_program()).chain(command.get_args());
     words.map(OsStr::to_string_lossy).collect::<Vec<_>>().join(" ")
 }
@@ -133,9 +133,9 @@ mod tests {
     use super::*;
 
     /// Runs a test that fails this many times. Returns whether it passed in the end, and the number of attempts.
-    fn after_failures(failures: u32, retry: bool) -> (bool, u32) {
+    fn run_flaky(failures: u32, retry: bool) -> (bool, u32) {
         let mut attempts = 0;
-        let outcome = attempt("example", retry, || {
+        let outcome = run_with_retry("example", retry, || {
             attempts += 1;
             anyhow::ensure!(attempts > failures, "attempt {attempts}");
             Ok(())
@@ -144,10 +144,10 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_test_is_repeated_once_and_only_on_request() {
-        assert_eq!(after_failures(0, true), (true, 1));
-        assert_eq!(after_failures(1, true), (true, 2));
-        assert_eq!(after_failures(2, true), (false, 2));
-        assert_eq!(after_failures(1, false), (false, 1));
+    fn failed_test_is_retried_once_only_with_retry() {
+        assert_eq!(run_flaky(0, true), (true, 1));
+        assert_eq!(run_flaky(1, true), (true, 2));
+        assert_eq!(run_flaky(2, true), (false, 2));
+        assert_eq!(run_flaky(1, false), (false, 1));
     }
 }

@@ -66,14 +66,14 @@ pub(crate) struct DepKind {
 
 /// Root of the tree, two folders above this crate.
 pub(crate) fn root() -> PathBuf {
-    let here = Path::new(env!("CARGO_MANIFEST_DIR"));
-    here.ancestors().nth(2).unwrap_or(here).to_path_buf()
+    let manifest_dir = Path::new(env!("CARGO_MANIFEST_DIR"));
+    manifest_dir.ancestors().nth(2).unwrap_or(manifest_dir).to_path_buf()
 }
 
 impl Metadata {
     /// Runs cargo, for the platform of this machine.
     pub(crate) fn load(root: &Path) -> anyhow::Result<Self> {
-        let platform = host()?;
+        let platform = host_triple()?;
         let args = ["metadata", "--format-version", "1", "--locked", "--filter-platform", &platform];
         let output = Command::new("cargo").current_dir(root).args(args).output().context("run cargo metadata")?;
         ensure!(output.status.success(), "cargo metadata: {}", String::from_utf8_lossy(&output.stderr));
@@ -81,7 +81,7 @@ impl Metadata {
     }
 
     pub(crate) fn members(&self) -> impl Iterator<Item = &Package> {
-        self.packages.iter().filter(|p| self.workspace_members.contains(&p.id))
+        self.packages.iter().filter(|package| self.workspace_members.contains(&package.id))
     }
 
     /// Packages that are part of a program: those that the members reach through normal dependencies.
@@ -95,60 +95,60 @@ impl Metadata {
     }
 
     fn reachable<'a>(&'a self, from: impl Iterator<Item = &'a Package>) -> BTreeSet<&'a str> {
-        let nodes: BTreeMap<&str, &Node> = self.resolve.nodes.iter().map(|n| (n.id.as_str(), n)).collect();
-        let mut seen = BTreeSet::new();
-        let mut open: Vec<&str> = from.map(|package| package.id.as_str()).collect();
-        while let Some(id) = open.pop() {
-            if !seen.insert(id) {
+        let nodes: BTreeMap<&str, &Node> = self.resolve.nodes.iter().map(|node| (node.id.as_str(), node)).collect();
+        let mut visited = BTreeSet::new();
+        let mut stack: Vec<&str> = from.map(|package| package.id.as_str()).collect();
+        while let Some(id) = stack.pop() {
+            if !visited.insert(id) {
                 continue;
             }
-            let deps = nodes.get(id).map_or(&[][..], |n| &n.deps);
-            open.extend(deps.iter().filter(|d| d.dep_kinds.iter().any(|k| k.kind.is_none())).map(|d| d.pkg.as_str()));
+            let deps = nodes.get(id).map_or(&[][..], |node| &node.deps);
+            stack.extend(deps.iter().filter(|dep| dep.dep_kinds.iter().any(|kind| kind.kind.is_none())).map(|dep| dep.pkg.as_str()));
         }
-        seen
+        visited
     }
 }
 
-fn host() -> anyhow::Result<String> {
+fn host_triple() -> anyhow::Result<String> {
     let output = Command::new("rustc").arg("-vV").output().context("run rustc")?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let line = text.lines().find_map(|l| l.strip_prefix("host: ")).context("rustc names no host")?;
+    let line = text.lines().find_map(|entry| entry.strip_prefix("host: ")).context("rustc names no host")?;
     Ok(line.to_owned())
 }
 
 /// A file of the tree, with its path relative to the root.
 #[derive(Debug)]
-pub(crate) struct Source {
+pub(crate) struct SourceFile {
     pub(crate) path: String,
     pub(crate) text: String,
 }
 
 /// All Rust files of the tree, sorted by path.
-pub(crate) fn sources(root: &Path) -> anyhow::Result<Vec<Source>> {
+pub(crate) fn sources(root: &Path) -> anyhow::Result<Vec<SourceFile>> {
     files(root, &["rs"])
 }
 
 /// All files of the tree with these endings, sorted by path.
-pub(crate) fn files(root: &Path, endings: &[&str]) -> anyhow::Result<Vec<Source>> {
+pub(crate) fn files(root: &Path, extensions: &[&str]) -> anyhow::Result<Vec<SourceFile>> {
     let mut files = Vec::new();
-    collect(root, root, endings, &mut files)?;
-    files.sort_by(|a: &Source, b: &Source| a.path.cmp(&b.path));
+    collect(root, root, extensions, &mut files)?;
+    files.sort_by(|a: &SourceFile, b: &SourceFile| a.path.cmp(&b.path));
     Ok(files)
 }
 
-fn collect(root: &Path, dir: &Path, endings: &[&str], files: &mut Vec<Source>) -> anyhow::Result<()> {
+fn collect(root: &Path, dir: &Path, extensions: &[&str], files: &mut Vec<SourceFile>) -> anyhow::Result<()> {
     for entry in fs::read_dir(dir).with_context(|| format!("read {}", dir.display()))? {
         let path = entry?.path();
-        let name = path.file_name().and_then(|n| n.to_str()).unwrap_or_default();
+        let name = path.file_name().and_then(|os_name| os_name.to_str()).unwrap_or_default();
         if name.starts_with('.') || name == "target" || name == "node_modules" {
             continue;
         }
         if path.is_dir() {
-            collect(root, &path, endings, files)?;
-        } else if path.extension().is_some_and(|e| endings.iter().any(|ending| e == *ending)) {
+            collect(root, &path, extensions, files)?;
+        } else if path.extension().is_some_and(|ext| extensions.iter().any(|extension| ext == *extension)) {
             let text = fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
             let relative = path.strip_prefix(root).unwrap_or(&path).display().to_string();
-            files.push(Source { path: relative, text });
+            files.push(SourceFile { path: relative, text });
         }
     }
     Ok(())

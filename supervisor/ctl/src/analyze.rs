@@ -4,72 +4,79 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::Exit;
 
 use crate::cli::{AnalyzeView, Output};
+use crate::client::Client;
 use crate::failure::Failure;
 use crate::json;
-use crate::patient::Client;
-use crate::report::{self, ms};
+use crate::report::{self, micros_as_ms};
 
 /// Width of the bars. Unit: columns.
-const BAR: u64 = 60;
+const BAR_COLUMNS: u64 = 60;
 /// Width of the bars on a narrow terminal.
-const BAR_MIN: u64 = 10;
+const BAR_COLUMNS_MIN: u64 = 10;
 
 pub(crate) async fn run(mut client: Client, view: AnalyzeView, output: Output) -> Result<Exit, Failure> {
     let starts = client.analyze(pb::AnalyzeRequest {}).await?.into_inner().starts;
-    let Some(last) = starts.first() else { return Err(Failure::new(Exit::NothingRuns, "no start has completed yet")) };
+    let Some(last) = starts.first() else { return Err(Failure::new(Exit::NotRunning, "no start has completed yet")) };
     let table = || match view {
         AnalyzeView::Table => {
-            let before: Vec<String> = starts.iter().skip(1).map(|s| format!("{} ms", ms(s.total_us))).collect();
-            let more = if before.is_empty() { String::new() } else { format!("\nstarts before it: {}", before.join(", ")) };
-            format!("{}{more}", report::timing_table(last))
+            let earlier_totals: Vec<String> = starts.iter().skip(1).map(|s| format!("{} ms", micros_as_ms(s.total_us))).collect();
+            let footer =
+                if earlier_totals.is_empty() { String::new() } else { format!("\nstarts before it: {}", earlier_totals.join(", ")) };
+            format!("{}{footer}", report::timing_table(last))
         }
-        AnalyzeView::Blame => blame(last),
-        AnalyzeView::CriticalChain => chain(last),
-        AnalyzeView::Plot => plot(last, crate::screen::width()),
+        AnalyzeView::Blame => render_blame(last),
+        AnalyzeView::CriticalChain => render_critical_chain(last),
+        AnalyzeView::Plot => render_plot(last, crate::screen::width()),
     };
-    json::print(output, &json::of(&starts), last.rows.iter().map(|r| r.name.as_str()).collect(), table)
+    json::print(output, &json::to_value(&starts), last.rows.iter().map(|row| row.name.as_str()).collect(), table)
 }
 
-fn blame(timing: &pb::Timing) -> String {
+fn render_blame(timing: &pb::Timing) -> String {
     let mut rows: Vec<&pb::TimingRow> = timing.rows.iter().collect();
-    rows.sort_by_key(|r| std::cmp::Reverse(r.own_us));
-    rows.iter().map(|r| format!("{:>10} ms  {}", ms(r.own_us), r.name)).collect::<Vec<_>>().join("\n")
+    rows.sort_by_key(|row| std::cmp::Reverse(row.own_us));
+    rows.iter().map(|row| format!("{:>10} ms  {}", micros_as_ms(row.own_us), row.name)).collect::<Vec<_>>().join("\n")
 }
 
-fn chain(timing: &pb::Timing) -> String {
-    let line = |(depth, (from_us, r)): (usize, (u64, &pb::TimingRow))| {
+fn render_critical_chain(timing: &pb::Timing) -> String {
+    let format_row = |(depth, (from_us, row)): (usize, (u64, &pb::TimingRow))| {
         let indent = if depth == 0 { String::new() } else { format!("{}└─", "  ".repeat(depth - 1)) };
-        format!("{indent}{} @{} ms +{} ms", r.name, ms(r.ready_at_us), ms(r.ready_at_us - from_us))
+        format!("{indent}{} @{} ms +{} ms", row.name, micros_as_ms(row.ready_at_us), micros_as_ms(row.ready_at_us - from_us))
     };
-    let lines: Vec<String> = report::critical_path(timing).into_iter().rev().enumerate().map(line).collect();
-    format!("ready @{} ms; @ is when a component was ready, + what it added to the total\n{}", ms(timing.total_us), lines.join("\n"))
+    let lines: Vec<String> = report::critical_path(timing).into_iter().rev().enumerate().map(format_row).collect();
+    format!(
+        "ready @{} ms; @ is when a component was ready, + what it added to the total\n{}",
+        micros_as_ms(timing.total_us),
+        lines.join("\n")
+    )
 }
 
 /// Draws a bar for each instance: `-` is waiting, `=` is working.
-fn plot(timing: &pb::Timing, width: Option<usize>) -> String {
-    let widest = timing.rows.iter().map(|r| r.name.len()).max().unwrap_or(0);
+fn render_plot(timing: &pb::Timing, width: Option<usize>) -> String {
+    let name_width = timing.rows.iter().map(|row| row.name.len()).max().unwrap_or(0);
     // Space that remains beside name, frame, time and mark.
-    let columns = width.map_or(BAR, |w| u64::try_from(w.saturating_sub(widest + 20)).unwrap_or(BAR).clamp(BAR_MIN, BAR));
-    let whole = timing.rows.iter().map(|r| r.ready_at_us).max().unwrap_or(0).max(1);
-    let scale = |us: u64| usize::try_from(us * columns / whole).unwrap_or(0);
-    let line = |r: &pb::TimingRow| {
+    let columns = width.map_or(BAR_COLUMNS, |w| {
+        u64::try_from(w.saturating_sub(name_width + 20)).unwrap_or(BAR_COLUMNS).clamp(BAR_COLUMNS_MIN, BAR_COLUMNS)
+    });
+    let total_us = timing.rows.iter().map(|row| row.ready_at_us).max().unwrap_or(0).max(1);
+    let to_columns = |us: u64| usize::try_from(us * columns / total_us).unwrap_or(0);
+    let format_row = |row: &pb::TimingRow| {
         // Exec and initialisation come first, then the wait for requirements, and the handshake last.
-        let (up, handshake) = (scale(r.exec_us + r.init_us), scale(r.handshake_us).max(1));
-        let end = scale(r.ready_at_us).max(1);
-        let wait = end.saturating_sub(up + handshake);
-        let bar = format!("{}{}{}", "=".repeat(up), "-".repeat(wait), "=".repeat(handshake));
-        let mark = if r.critical { " *" } else { "" };
+        let (startup, handshake) = (to_columns(row.exec_us + row.init_us), to_columns(row.handshake_us).max(1));
+        let end = to_columns(row.ready_at_us).max(1);
+        let wait = end.saturating_sub(startup + handshake);
+        let bar = format!("{}{}{}", "=".repeat(startup), "-".repeat(wait), "=".repeat(handshake));
+        let mark = if row.critical { " *" } else { "" };
         format!(
-            "{:<widest$}  |{bar:<width$}| {:>9} ms{mark}",
-            r.name,
-            ms(r.ready_at_us),
+            "{:<name_width$}  |{bar:<width$}| {:>9} ms{mark}",
+            row.name,
+            micros_as_ms(row.ready_at_us),
             width = usize::try_from(columns).unwrap_or(60) + 1
         )
     };
     let mut rows: Vec<&pb::TimingRow> = timing.rows.iter().collect();
-    rows.sort_by_key(|r| r.ready_at_us);
-    let lines: Vec<String> = rows.into_iter().map(line).collect();
-    format!("{}\n= works, - waits for others, * decided the total of {} ms", lines.join("\n"), ms(timing.total_us))
+    rows.sort_by_key(|row| row.ready_at_us);
+    let lines: Vec<String> = rows.into_iter().map(format_row).collect();
+    format!("{}\n= works, - waits for others, * decided the total of {} ms", lines.join("\n"), micros_as_ms(timing.total_us))
 }
 
 #[cfg(test)]
@@ -91,12 +98,16 @@ mod tests {
     }
 
     #[test]
-    fn views_of_a_start() {
-        assert!(blame(&timing()).starts_with("     301.0 ms  cluster@0"), "{}", blame(&timing()));
-        assert!(chain(&timing()).contains("api@0 @400.0 ms +99.0 ms\n└─cluster@0 @301.0 ms"), "{}", chain(&timing()));
-        let narrow = plot(&timing(), Some(60));
+    fn renders_blame_chain_and_plot() {
+        assert!(render_blame(&timing()).starts_with("     301.0 ms  cluster@0"), "{}", render_blame(&timing()));
+        assert!(
+            render_critical_chain(&timing()).contains("api@0 @400.0 ms +99.0 ms\n└─cluster@0 @301.0 ms"),
+            "{}",
+            render_critical_chain(&timing())
+        );
+        let narrow = render_plot(&timing(), Some(60));
         assert!(narrow.lines().take(2).all(|l| l.chars().count() <= 60), "{narrow}");
-        let plot = plot(&timing(), None);
+        let plot = render_plot(&timing(), None);
         let api = plot.lines().nth(1).unwrap();
         assert!(api.contains("===---") && api.ends_with("400.0 ms *"), "{plot}");
     }

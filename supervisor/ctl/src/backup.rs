@@ -1,10 +1,10 @@
 //! `wkctl backup`: writes a backup of the whole node to one file. The cluster daemon sends the data. The command only reports success if
 //! the file is complete.
 
-pub(crate) mod ends;
 pub(crate) mod folder;
-pub(crate) mod part;
+pub(crate) mod partial_file;
 pub(crate) mod progress;
+pub(crate) mod shutdown_signals;
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, IsTerminal, Write};
@@ -18,7 +18,7 @@ use futures_util::{Stream, TryStreamExt};
 use serde_json::json;
 use tokio::time::timeout;
 use tonic::{Code, Status};
-use wk_config::{Disk, Env};
+use wk_config::{DiskSpace, Env};
 use wk_proto::cluster::v1::admin_client::AdminClient;
 use wk_proto::cluster::v1::{BackupKeptRequest, BackupPart, BackupRequest};
 use wk_rpc::clock::unix_ms;
@@ -27,104 +27,108 @@ use wk_types::{Daemon, Exit};
 
 use crate::cli::{BackupArgs, Output};
 use crate::failure::Failure;
-use crate::restore::belongs;
-use crate::text::{age, bytes, wall};
-use crate::{daemon, json, nodes};
-use ends::Ends;
+use crate::humanize::{format_bytes, format_duration, format_utc};
+use crate::restore::check_increment_base;
+use crate::{daemon_client, json, nodes};
 use folder::Backup;
-use part::Part;
+use partial_file::PartialFile;
 use progress::Progress;
+use shutdown_signals::ShutdownSignals;
 
 /// If a backup has not begun after this time, the command says what it waits for.
-const SAYS_AFTER: Duration = Duration::from_secs(2);
+const WAIT_WARNING_DELAY: Duration = Duration::from_secs(2);
 /// The status warns if the last backup is older than this. Daily backups are assumed. Unit: ms.
-const OLD_MS: u64 = 2 * 86_400_000;
+const STALE_AFTER_MS: u64 = 2 * 86_400_000;
 
 /// A new full backup is only recommended if the incremental one is larger than this.
-const SMALL_BYTES: u64 = 64 << 20;
+const LARGE_INCREMENT_BYTES: u64 = 64 << 20;
 
-/// Target of a backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum To {
-    Out,
+enum Target {
+    Stdout,
     File(PathBuf),
     Folder(PathBuf),
 }
 
-impl To {
-    fn of(typed: &Path) -> Result<Self, Failure> {
-        if typed == Path::new("-") {
+impl Target {
+    fn from_arg(arg: &Path) -> Result<Self, Failure> {
+        if arg == Path::new("-") {
             return match io::stdout().is_terminal() {
                 true => Err(Failure::new(Exit::Usage, "a backup cannot be written to a terminal: wkctl backup - > FILE")),
-                false => Ok(Self::Out),
+                false => Ok(Self::Stdout),
             };
         }
-        if typed.as_os_str().as_encoded_bytes().ends_with(b"/") || typed.is_dir() {
-            let made = DirBuilder::new().recursive(true).mode(0o700).create(typed);
-            return made.map(|()| Self::Folder(typed.to_owned())).map_err(|err| part::wrong(typed, &err));
+        if arg.as_os_str().as_encoded_bytes().ends_with(b"/") || arg.is_dir() {
+            let created = DirBuilder::new().recursive(true).mode(0o700).create(arg);
+            return created.map(|()| Self::Folder(arg.to_owned())).map_err(|err| partial_file::io_failure(arg, &err));
         }
         // Resolve a symbolic link instead of replacing it, so that it points to the new backup.
-        let path = fs::canonicalize(typed).or_else(|_| std::path::absolute(typed))?;
+        let path = fs::canonicalize(arg).or_else(|_| std::path::absolute(arg))?;
         match fs::metadata(&path) {
-            Ok(about) if !about.is_file() => Err(Failure::new(Exit::Usage, format!("{} is no file", path.display()))),
+            Ok(metadata) if !metadata.is_file() => Err(Failure::new(Exit::Usage, format!("{} is no file", path.display()))),
             _ => Ok(Self::File(path)),
         }
     }
 }
 
-/// A complete backup.
 #[derive(Debug)]
-struct Made {
+struct CompletedBackup {
     path: Option<PathBuf>,
     bytes: u64,
     moment_ms: u64,
 }
 
 /// Makes a backup.
-pub(crate) async fn run(args: &BackupArgs, runtime: Option<&Path>, node: Option<u16>, output: Output, env: &Env) -> Result<Exit, Failure> {
-    let to = To::of(&args.to)?;
-    let own = match &to {
-        To::Folder(folder) => Some(folder),
+pub(crate) async fn run(
+    args: &BackupArgs,
+    runtime_dir: Option<&Path>,
+    node: Option<u16>,
+    output: Output,
+    env: &Env,
+) -> Result<Exit, Failure> {
+    let target = Target::from_arg(&args.to)?;
+    let target_folder = match &target {
+        Target::Folder(folder) => Some(folder),
         _ if args.keep.is_some() => return Err(Failure::new(Exit::Usage, "--keep needs a folder: wkctl backup FOLDER/ --keep N")),
         _ => None,
     };
-    let full = args.since.as_deref().map(folder::full).transpose()?;
+    let base = args.since.as_deref().map(folder::find_full_backup).transpose()?;
     let mut cluster =
-        AdminClient::new(daemon::dial(Daemon::Cluster, runtime, node, env).await?).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        AdminClient::new(daemon_client::dial(Daemon::Cluster, runtime_dir, node, env).await?).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let parts = {
-        let mut asked = pin!(cluster.backup(request(args, full.as_ref())));
-        match timeout(SAYS_AFTER, asked.as_mut()).await {
+        let mut call = pin!(cluster.backup(build_request(args, base.as_ref())));
+        match timeout(WAIT_WARNING_DELAY, call.as_mut()).await {
             Ok(parts) => parts,
             Err(_) => {
-                nodes::unconfirmed(runtime, node, env).await.iter().for_each(|text| warn(text));
-                asked.await
+                nodes::missing_quorum_warning(runtime_dir, node, env).await.iter().for_each(|text| warn(text));
+                call.await
             }
         }
     };
-    let parts = parts.map_err(|status| failure(&status))?.into_inner();
-    let made = receive(parts, &to, full.as_ref(), output).await?;
-    let kept = BackupKeptRequest { moment_ms: made.moment_ms, bytes: made.bytes, full: full.is_none() };
-    if let Err(status) = cluster.backup_kept(kept).await {
+    let parts = parts.map_err(|status| status_failure(&status))?.into_inner();
+    let completed = receive(parts, &target, base.as_ref(), output).await?;
+    let record_request = BackupKeptRequest { moment_ms: completed.moment_ms, bytes: completed.bytes, full: base.is_none() };
+    if let Err(status) = cluster.backup_kept(record_request).await {
         warn(&format!("the backup is complete, but the node could not record it: {}", status.message()));
     }
-    if full.as_ref().is_some_and(|full| made.bytes > full.bytes / 2 && made.bytes > SMALL_BYTES) {
+    if base.as_ref().is_some_and(|base| completed.bytes > base.bytes / 2 && completed.bytes > LARGE_INCREMENT_BYTES) {
         warn("this increment is more than half the size of the full backup: make a new full backup");
     }
-    let gone = match (own, &made.path) {
-        (Some(folder), Some(path)) => folder::thin(folder, path, args.keep),
+    let deleted = match (target_folder, &completed.path) {
+        (Some(folder), Some(path)) => folder::prune(folder, path, args.keep),
         _ => Ok(Vec::new()),
     };
-    tell(&made, full.is_none(), gone.as_deref().unwrap_or_default(), output)?;
-    gone.map(|_| Exit::Done)
+    print_result(&completed, base.is_none(), deleted.as_deref().unwrap_or_default(), output)?;
+    deleted.map(|_| Exit::Success)
 }
 
-fn request(args: &BackupArgs, full: Option<&Backup>) -> BackupRequest {
-    let tables =
-        |full: &Backup| full.manifest.files.iter().filter(|file| file.name.ends_with(".sst")).map(|file| file.name.clone()).collect();
+fn build_request(args: &BackupArgs, base: Option<&Backup>) -> BackupRequest {
+    let sst_names =
+        |base: &Backup| base.manifest.files.iter().filter(|file| file.name.ends_with(".sst")).map(|file| file.name.clone()).collect();
     BackupRequest {
-        have: full.map(tables).unwrap_or_default(),
-        have_cluster: full.map(|full| full.manifest.cluster.clone()).unwrap_or_default(),
-        since_ms: full.map_or(0, |full| full.manifest.moment_ms),
+        have: base.map(sst_names).unwrap_or_default(),
+        have_cluster: base.map(|base| base.manifest.cluster.clone()).unwrap_or_default(),
+        since_ms: base.map_or(0, |base| base.manifest.created_at_ms),
         bytes_per_s: args.limit.unwrap_or(0),
         no_plugins: args.no_plugins,
     }
@@ -132,109 +136,122 @@ fn request(args: &BackupArgs, full: Option<&Backup>) -> BackupRequest {
 
 /// Target of the received data.
 enum Sink {
-    Out(File),
-    File { part: Part, path: PathBuf, ends: Ends },
+    Stdout(File),
+    File { file: PartialFile, path: PathBuf, signals: ShutdownSignals },
 }
 
 impl Sink {
-    fn open(to: &To, now_ms: u64, all: u64) -> Result<Self, Failure> {
-        let path = match to {
+    fn open(target: &Target, now_ms: u64, total_bytes: u64) -> Result<Self, Failure> {
+        let path = match target {
             // Write without the line buffer of the standard library.
-            To::Out => return Ok(Self::Out(io::stdout().as_fd().try_clone_to_owned().map_err(|err| unread(&err))?.into())),
-            To::File(path) => path.clone(),
-            To::Folder(folder) => {
+            Target::Stdout => {
+                return Ok(Self::Stdout(io::stdout().as_fd().try_clone_to_owned().map_err(|err| stdout_failure(&err))?.into()));
+            }
+            Target::File(path) => path.clone(),
+            Target::Folder(folder) => {
                 // If something cannot be deleted, this is reported after the backup.
-                folder::tidy(folder).ok();
-                folder.join(folder::name(now_ms))
+                folder::remove_partial_files(folder).ok();
+                folder.join(folder::file_name(now_ms))
             }
         };
-        let (ends, part) = (Ends::new()?, Part::create(&path)?);
+        let (signals, partial_file) = (ShutdownSignals::new()?, PartialFile::create(&path)?);
         // Check the free space only now, because the leftovers of a killed run have just been deleted.
-        room(&path, all)?;
-        Ok(Self::File { part, path, ends })
+        check_disk_space(&path, total_bytes)?;
+        Ok(Self::File { file: partial_file, path, signals })
     }
 
-    fn take(&mut self, data: &[u8]) -> Result<(), Failure> {
+    fn write(&mut self, data: &[u8]) -> Result<(), Failure> {
         match self {
-            Self::Out(out) => out.write_all(data).map_err(|err| unread(&err)),
-            Self::File { part, .. } => part.write(data),
+            Self::Stdout(out) => out.write_all(data).map_err(|err| stdout_failure(&err)),
+            Self::File { file: partial_file, .. } => partial_file.write(data),
         }
     }
 
     /// Waits for a signal to end early. When writing to standard output there is nothing to clean up, so Ctrl-C just ends this process.
     /// Cancel-safe.
-    async fn ended(&mut self) {
+    async fn wait_for_signal(&mut self) {
         match self {
-            Self::Out(_) => std::future::pending().await,
-            Self::File { ends, .. } => ends.next().await,
+            Self::Stdout(_) => std::future::pending().await,
+            Self::File { signals, .. } => signals.recv().await,
         }
     }
 
-    fn finish(self, now_ms: u64, bytes: u64, full: Option<&Backup>) -> Result<Made, Failure> {
+    fn finish(self, now_ms: u64, bytes: u64, base: Option<&Backup>) -> Result<CompletedBackup, Failure> {
         match self {
-            Self::Out(out) => match out.sync_all() {
+            Self::Stdout(out) => match out.sync_all() {
                 // A pipe cannot be synced.
-                Err(err) if err.kind() != io::ErrorKind::InvalidInput => Err(unread(&err)),
-                _ => Ok(Made { path: None, bytes, moment_ms: now_ms }),
+                Err(err) if err.kind() != io::ErrorKind::InvalidInput => Err(stdout_failure(&err)),
+                _ => Ok(CompletedBackup { path: None, bytes, moment_ms: now_ms }),
             },
-            Self::File { part, path, .. } => {
-                let whole = |file| folder::read_from(Ok(file), &path).ok().flatten().ok_or_else(cut).and_then(|made| completed(made, full));
-                let moment_ms = part.finish(whole)?.manifest.moment_ms;
-                Ok(Made { path: Some(path), bytes, moment_ms })
+            Self::File { file: partial_file, path, .. } => {
+                let verify = |file| {
+                    folder::read_backup_from(Ok(file), &path)
+                        .ok()
+                        .flatten()
+                        .ok_or_else(truncated_failure)
+                        .and_then(|backup| verify_against_base(backup, base))
+                };
+                let moment_ms = partial_file.finish(verify)?.manifest.created_at_ms;
+                Ok(CompletedBackup { path: Some(path), bytes, moment_ms })
             }
         }
     }
 }
 
 /// Refuses an incremental backup that does not match its full backup. This happens if the node reused file names for other contents.
-fn completed(made: Backup, full: Option<&Backup>) -> Result<Backup, Failure> {
-    match full {
-        Some(full) if belongs(&full.manifest, &made.manifest).is_err() => {
-            let full = full.path.display();
-            let text = format!("the data of this node were set back after {full} was made, so it cannot be the base: make a full backup");
+fn verify_against_base(backup: Backup, base: Option<&Backup>) -> Result<Backup, Failure> {
+    match base {
+        Some(base) if check_increment_base(&base.manifest, &backup.manifest).is_err() => {
+            let base = base.path.display();
+            let text = format!("the data of this node were set back after {base} was made, so it cannot be the base: make a full backup");
             Err(Failure::new(Exit::Usage, text))
         }
-        _ => Ok(made),
+        _ => Ok(backup),
     }
 }
 
-/// Writes the received data. Creates no file before the first piece has arrived. `full`: full backup to which an increment belongs.
+/// Writes the received data. Creates no file before the first piece has arrived. `base`: full backup to which an increment belongs.
 async fn receive(
     mut parts: impl Stream<Item = Result<BackupPart, Status>> + Unpin,
-    to: &To,
-    full: Option<&Backup>,
+    target: &Target,
+    base: Option<&Backup>,
     output: Output,
-) -> Result<Made, Failure> {
-    let mut next = parts.try_next().await.map_err(|status| failure(&status))?;
-    let (all, now_ms) = (next.as_ref().map_or(0, |part| part.total), u64::try_from(unix_ms()).unwrap_or(0));
-    if all == 0 {
-        return Err(cut());
+) -> Result<CompletedBackup, Failure> {
+    let mut next = parts.try_next().await.map_err(|status| status_failure(&status))?;
+    let (total_bytes, now_ms) = (next.as_ref().map_or(0, |part| part.total), u64::try_from(unix_ms()).unwrap_or(0));
+    if total_bytes == 0 {
+        return Err(truncated_failure());
     }
-    let mut sink = Sink::open(to, now_ms, all)?;
-    let (mut progress, mut done) = (Progress::new(output, *to == To::Out, all), 0);
+    let mut sink = Sink::open(target, now_ms, total_bytes)?;
+    let (mut progress, mut received_bytes) = (Progress::new(output, *target == Target::Stdout, total_bytes), 0);
     while let Some(part) = next {
-        sink.take(&part.data)?;
-        done += u64::try_from(part.data.len()).unwrap_or(0);
-        progress.at(done);
+        sink.write(&part.data)?;
+        received_bytes += u64::try_from(part.data.len()).unwrap_or(0);
+        progress.update(received_bytes);
         // Both branches are cancel-safe: a stream and signals.
         next = tokio::select! {
-            part = parts.try_next() => part.map_err(|status| failure(&status))?,
-            () = sink.ended() => return Err(ends::interrupted()),
+            part = parts.try_next() => part.map_err(|status| status_failure(&status))?,
+            () = sink.wait_for_signal() => return Err(shutdown_signals::interrupted_failure()),
         };
     }
-    if done == all { sink.finish(now_ms, all, full) } else { Err(cut()) }
+    if received_bytes == total_bytes { sink.finish(now_ms, total_bytes, base) } else { Err(truncated_failure()) }
 }
 
-fn cut() -> Failure {
+fn truncated_failure() -> Failure {
     Failure::new(Exit::Incomplete, "the node sent only a part of the backup: nothing of it is kept")
 }
 
 /// Checks that the whole backup fits on the disk while the file that it replaces still exists.
-fn room(path: &Path, all: u64) -> Result<(), Failure> {
+fn check_disk_space(path: &Path, total_bytes: u64) -> Result<(), Failure> {
     let folder = path.parent().unwrap_or(Path::new("/"));
-    match Disk::of(folder) {
-        Ok(disk) if disk.free < all => {
-            let text = format!("the backup has {}, and the disk of {} has room for {}", bytes(all), folder.display(), bytes(disk.free));
+    match DiskSpace::for_folder(folder) {
+        Ok(disk_space) if disk_space.free_bytes < total_bytes => {
+            let text = format!(
+                "the backup has {}, and the disk of {} has room for {}",
+                format_bytes(total_bytes),
+                folder.display(),
+                format_bytes(disk_space.free_bytes)
+            );
             Err(Failure::new(Exit::Incomplete, text))
         }
         _ => Ok(()),
@@ -242,11 +259,11 @@ fn room(path: &Path, all: u64) -> Result<(), Failure> {
 }
 
 /// Error when standard output accepts no more data. A backup without its end is not usable.
-fn unread(err: &io::Error) -> Failure {
+fn stdout_failure(err: &io::Error) -> Failure {
     Failure::new(Exit::Incomplete, format!("cannot write to standard output ({err}): the written backup is incomplete"))
 }
 
-fn failure(status: &Status) -> Failure {
+fn status_failure(status: &Status) -> Failure {
     let message = status.message();
     match status.code() {
         Code::ResourceExhausted => Failure::new(Exit::Temporary, message),
@@ -270,14 +287,14 @@ fn warn(text: &str) {
     writeln!(io::stderr(), "wkctl: {text}").unwrap_or_default();
 }
 
-fn tell(made: &Made, full: bool, gone: &[PathBuf], output: Output) -> Result<(), Failure> {
-    let path = made.path.as_ref().map_or_else(|| "-".to_owned(), |path| path.display().to_string());
-    let (moment, size) = (i64::try_from(made.moment_ms).unwrap_or(i64::MAX), bytes(made.bytes));
-    let removed = if gone.is_empty() { String::new() } else { format!("; {} older deleted", gone.len()) };
-    let value = json!({ "file": path, "bytes": made.bytes, "moment_ms": made.moment_ms, "full": full, "deleted": gone });
-    let text = json::line(output, &value, &format!("{path}: {size}, all data as of {}{removed}", wall(moment)), &path);
+fn print_result(completed: &CompletedBackup, is_full: bool, deleted: &[PathBuf], output: Output) -> Result<(), Failure> {
+    let path = completed.path.as_ref().map_or_else(|| "-".to_owned(), |path| path.display().to_string());
+    let (time_ms, size) = (i64::try_from(completed.moment_ms).unwrap_or(i64::MAX), format_bytes(completed.bytes));
+    let deleted_text = if deleted.is_empty() { String::new() } else { format!("; {} older deleted", deleted.len()) };
+    let value = json!({ "file": path, "bytes": completed.bytes, "moment_ms": completed.moment_ms, "full": is_full, "deleted": deleted });
+    let text = json::render_line(output, &value, &format!("{path}: {size}, all data as of {}{deleted_text}", format_utc(time_ms)), &path);
     // With `-`, standard output contains the backup.
-    if made.path.is_none() {
+    if completed.path.is_none() {
         writeln!(io::stderr(), "{text}").unwrap_or_default()
     } else {
         writeln!(io::stdout(), "{text}")?
@@ -287,19 +304,19 @@ fn tell(made: &Made, full: bool, gone: &[PathBuf], output: Output) -> Result<(),
 
 /// Last backup, as shown by `wkctl status`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Last {
+pub(crate) struct LastBackup {
     /// Time of the last backup. 0: there is none. Unit: ms since 1970.
     pub(crate) moment_ms: u64,
     pub(crate) bytes: u64,
 }
 
-impl Last {
+impl LastBackup {
     /// Returns the status line, and whether the backup is recent enough.
-    pub(crate) fn line(self, now_ms: u64) -> (String, bool) {
-        let old = now_ms.saturating_sub(self.moment_ms);
+    pub(crate) fn status_line(self, now_ms: u64) -> (String, bool) {
+        let age_ms = now_ms.saturating_sub(self.moment_ms);
         match self.moment_ms {
             0 => ("no backup: `wkctl backup FILE` makes one".to_owned(), false),
-            _ => (format!("last backup {} ago, {}", age(old), bytes(self.bytes)), old < OLD_MS),
+            _ => (format!("last backup {} ago, {}", format_duration(age_ms), format_bytes(self.bytes)), age_ms < STALE_AFTER_MS),
         }
     }
 }

@@ -17,8 +17,8 @@ pub(crate) use endpoints::{AlertCommand, PluginCommand, WebhookCommand};
 pub(crate) use import::ImportArgs;
 
 use crate::logs::Level;
-use crate::moment::past;
 use crate::scale::Resize;
+use crate::time_arg::parse_past_time;
 
 /// Controls a WuKongIM node.
 #[derive(Debug, Parser)]
@@ -52,7 +52,7 @@ pub(crate) enum Output {
 
 /// Options that all commands with an operation share.
 #[derive(Debug, Clone, Default, clap::Args)]
-pub(crate) struct Waiting {
+pub(crate) struct OpOptions {
     /// Stop waiting after this time (exit code 9); the operation continues
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub(crate) timeout: Option<Duration>,
@@ -70,9 +70,9 @@ pub(crate) struct Waiting {
     pub(crate) dry_run: bool,
 }
 
-impl Waiting {
+impl OpOptions {
     /// Request for an operation with the options that all commands share.
-    pub(crate) fn request(&self) -> pb::OpRequest {
+    pub(crate) fn to_request(&self) -> pb::OpRequest {
         let no_wait = self.no_wait;
         let cancel_on_disconnect = self.cancel_on_disconnect;
         let idempotency_key = self.key.clone();
@@ -119,7 +119,7 @@ pub(crate) enum Command {
         #[arg(long)]
         keep_going: bool,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: OpOptions,
     },
     /// Stops the node, or the named daemons
     ///
@@ -143,7 +143,7 @@ pub(crate) enum Command {
         #[arg(long)]
         supervisor: bool,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: OpOptions,
     },
     /// Restarts the node, or the named daemons
     ///
@@ -165,7 +165,7 @@ pub(crate) enum Command {
         #[arg(short, long)]
         verbose: bool,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: OpOptions,
     },
     /// Restarts daemons one by one while clients stay connected
     ///
@@ -186,7 +186,7 @@ pub(crate) enum Command {
         #[arg(long, value_name = "TIME", default_value = "2s", value_parser = humantime::parse_duration)]
         min_ready: Duration,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: OpOptions,
     },
     /// Sets the number of workers in a pool, or adds or removes some
     ///
@@ -196,7 +196,7 @@ pub(crate) enum Command {
         #[arg(value_name = "POOL=N")]
         pool: Resize,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: OpOptions,
     },
     /// Explains why a daemon is not ready
     ///
@@ -213,7 +213,7 @@ pub(crate) enum Command {
         #[arg(short, long)]
         follow: bool,
         /// Only show newer events; takes an age (10m) or a time (2026-05-01 08:00, with or without a time zone)
-        #[arg(long, value_name = "TIME", value_parser = past)]
+        #[arg(long, value_name = "TIME", value_parser = parse_past_time)]
         since: Option<u64>,
     },
     /// Shows the logs of the daemons, merged by time
@@ -229,7 +229,7 @@ pub(crate) enum Command {
         #[arg(short = 'n', long, default_value_t = 100, default_value_if("since", ArgPredicate::IsPresent, "10000"))]
         lines: u32,
         /// Only show newer lines; takes an age or a time, as for `events`
-        #[arg(long, value_name = "TIME", value_parser = past)]
+        #[arg(long, value_name = "TIME", value_parser = parse_past_time)]
         since: Option<u64>,
         /// Only show lines of this level and more serious ones
         #[arg(short, long, value_enum, ignore_case = true)]
@@ -300,17 +300,17 @@ pub(crate) enum Command {
         command: OpCommand,
     },
     /// Writes a backup of the running node to one file
-    #[command(after_help = backup::BACKUP_CODES)]
+    #[command(after_help = backup::BACKUP_EXIT_CODES)]
     Backup(BackupArgs),
     /// Restores a backup, or checks that it is intact
     ///
     /// The node must be stopped, and its data folder must be empty.
-    #[command(after_help = backup::RESTORE_CODES)]
+    #[command(after_help = backup::RESTORE_EXIT_CODES)]
     Restore(RestoreArgs),
     /// Imports the data of a running original WuKongIM 2.2
     ///
     /// Imports users, channels and messages. A second run imports what is new.
-    #[command(after_help = import::IMPORT_CODES)]
+    #[command(after_help = import::IMPORT_EXIT_CODES)]
     Import(ImportArgs),
     /// Shows, drains or removes the nodes of the cluster
     ///
@@ -497,12 +497,12 @@ mod tests {
     use clap::CommandFactory;
 
     #[test]
-    fn definitions_are_sound() {
+    fn clap_definitions_are_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn signals_have_names_and_numbers() {
+    fn parses_signal_by_name_or_number() {
         assert_eq!([parse_signal("usr1"), parse_signal("SIGUSR1"), parse_signal("10")], [Ok(10), Ok(10), Ok(10)]);
         assert!(parse_signal("nothing").is_err() && parse_signal("99").is_err());
     }

@@ -14,15 +14,15 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::{Daemon, Exit, InstanceName, Pool};
 
 use crate::cli::{Cli, Shell};
+use crate::event_format::state_name;
 use crate::failure::Failure;
-use crate::words::state_name;
-use crate::{alerts, find, names, plugins, systemd, webhooks};
+use crate::{alerts, discovery, names, plugins, systemd, webhooks};
 
 /// Short timeout, because the user waits for the completion.
 const TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Candidates, each with its help text.
-type Words = Vec<(String, String)>;
+type Candidates = Vec<(String, String)>;
 
 /// Completion script for a shell.
 pub(crate) fn script(shell: Shell) -> &'static str {
@@ -33,48 +33,51 @@ pub(crate) fn script(shell: Shell) -> &'static str {
     }
 }
 
-/// Prints the candidates for the end of `line`, one a line, with the help text after a tab. `breaks`: word break characters of bash, which
+/// Prints the candidates for the end of `line`, one a line, with the help text after a tab. `word_breaks`: word break characters of bash, which
 /// replaces only the text after the last of them and wants no help texts.
-pub(crate) async fn run(line: &str, breaks: Option<&str>, env: &Env) -> Result<Exit, Failure> {
-    let words = split(line);
-    let (word, earlier) = words.split_last().map_or(("", &[][..]), |(word, earlier)| (word, earlier));
-    let mut found = possible(&words);
-    if let Some((before, kind)) = found.iter().find_map(|(value, _)| value.split_once(':')) {
+pub(crate) async fn run(line: &str, word_breaks: Option<&str>, env: &Env) -> Result<Exit, Failure> {
+    let words = split_words(line);
+    let (word, previous_words) = words.split_last().map_or(("", &[][..]), |(word, previous_words)| (word, previous_words));
+    let mut candidates = clap_candidates(&words);
+    if let Some((prefix, kind)) = candidates.iter().find_map(|(value, _)| value.split_once(':')) {
         if matches!(kind, "files" | "directories") {
             // Leave paths to the shell's own completion.
             writeln!(io::stdout(), ":{kind}")?;
-            return Ok(Exit::Done);
+            return Ok(Exit::Success);
         }
-        let known = tokio::time::timeout(TIMEOUT, known(kind, &words, env)).await.unwrap_or_else(|_| fixed(kind));
-        found =
-            known.into_iter().filter(|(name, _)| !earlier.contains(name)).map(|(name, help)| (format!("{before}{name}"), help)).collect();
+        let names = tokio::time::timeout(TIMEOUT, dynamic_names(kind, &words, env)).await.unwrap_or_else(|_| static_names(kind));
+        candidates = names
+            .into_iter()
+            .filter(|(name, _)| !previous_words.contains(name))
+            .map(|(name, help)| (format!("{prefix}{name}"), help))
+            .collect();
     }
     let mut out = io::stdout().lock();
-    for (value, help) in found.iter().filter(|(value, _)| value.starts_with(word)) {
-        match breaks {
-            Some(breaks) => writeln!(out, "{}", behind(value, word, breaks))?,
+    for (value, help) in candidates.iter().filter(|(value, _)| value.starts_with(word)) {
+        match word_breaks {
+            Some(word_breaks) => writeln!(out, "{}", bash_replacement(value, word, word_breaks))?,
             None => writeln!(out, "{value}\t{}", help.lines().next().unwrap_or_default())?,
         }
     }
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
 /// Candidates for the last word, according to the definitions. A value such as `:plugins` is a placeholder for names that [`known`] returns.
-fn possible(words: &[String]) -> Words {
+fn clap_candidates(words: &[String]) -> Candidates {
     // After a single `-`, `clap_complete` would offer only the short form of an option that has both.
     let args = words.iter().map(|word| if word == "-" { "--".into() } else { word.into() }).collect();
-    let found = complete(&mut marked(Cli::command()), args, words.len() - 1, None).unwrap_or_default();
+    let found = complete(&mut with_placeholders(Cli::command()), args, words.len() - 1, None).unwrap_or_default();
     let wants_options = words.last().is_some_and(|word| word.starts_with('-'));
-    let text = |candidate: &CompletionCandidate| {
+    let to_candidate = |candidate: &CompletionCandidate| {
         let help = candidate.get_help().map(ToString::to_string).unwrap_or_default();
         (candidate.get_value().to_string_lossy().into_owned(), help)
     };
-    let shown = found.iter().filter(|candidate| !candidate.is_hide_set()).map(text);
-    shown.filter(|(value, _)| wants_options || !value.starts_with('-')).collect()
+    let visible = found.iter().filter(|candidate| !candidate.is_hide_set()).map(to_candidate);
+    visible.filter(|(value, _)| wants_options || !value.starts_with('-')).collect()
 }
 
 /// Marks the arguments whose values are files, folders, or names that the node knows.
-fn marked(command: Command) -> Command {
+fn with_placeholders(command: Command) -> Command {
     let name = command.get_name().to_owned();
     let command = command.mut_args(|arg| {
         let kind = match arg.get_id().as_str() {
@@ -96,69 +99,69 @@ fn marked(command: Command) -> Command {
         let is_value = |word: &OsStr| !word.as_encoded_bytes().starts_with(b"-");
         arg.add(ArgValueCompleter::new(move |word: &OsStr| Vec::from_iter(is_value(word).then(|| CompletionCandidate::new(kind)))))
     });
-    command.mut_subcommands(marked)
+    command.mut_subcommands(with_placeholders)
 }
 
 /// Names of one kind, from the node that the command line chooses.
-async fn known(kind: &str, words: &[String], env: &Env) -> Words {
+async fn dynamic_names(kind: &str, words: &[String], env: &Env) -> Candidates {
     let options = Cli::command().ignore_errors(true).try_get_matches_from(words).unwrap_or_default();
-    let runtime = options.try_get_one::<PathBuf>("runtime").ok().flatten().map(PathBuf::as_path);
+    let runtime_dir = options.try_get_one::<PathBuf>("runtime").ok().flatten().map(PathBuf::as_path);
     let node = options.try_get_one::<u16>("node").ok().flatten().copied();
     match kind {
-        "plugins" => plugins::names(runtime, node, env).await,
-        "webhooks" => webhooks::names(runtime, node, env).await,
-        "receivers" => alerts::names(runtime, node, env).await,
-        "pools" | "signals" => fixed(kind),
-        _ => of_supervisor(kind, runtime, node, env).await.unwrap_or_else(|| fixed(kind)),
+        "plugins" => plugins::completion_names(runtime_dir, node, env).await,
+        "webhooks" => webhooks::completion_names(runtime_dir, node, env).await,
+        "receivers" => alerts::completion_names(runtime_dir, node, env).await,
+        "pools" | "signals" => static_names(kind),
+        _ => supervisor_names(kind, runtime_dir, node, env).await.unwrap_or_else(|| static_names(kind)),
     }
 }
 
 /// Names that are the same on all nodes.
-fn fixed(kind: &str) -> Words {
-    let plain = |name: String| (name, String::new());
+fn static_names(kind: &str) -> Candidates {
+    let without_help = |name: String| (name, String::new());
     match kind {
-        "pools" => Pool::ALL.map(|pool| plain(format!("{}=", Daemon::Worker(pool)))).into(),
+        "pools" => Pool::ALL.map(|pool| without_help(format!("{}=", Daemon::Worker(pool)))).into(),
         "signals" => {
             Signal::iterator().map(|s| (s.as_str().trim_start_matches("SIG").to_owned(), format!("signal {}", s as i32))).collect()
         }
         "names" | "logs" => {
-            let daemons = names::known(Daemon::ALL.map(|daemon| InstanceName { daemon, slot: 0 }));
-            let own = (kind == "logs").then(|| "supervisor".to_owned());
-            daemons.into_iter().filter(|name| !name.contains('@')).chain(own).map(plain).collect()
+            let daemons = names::valid_names(Daemon::ALL.map(|daemon| InstanceName { daemon, slot: 0 }));
+            let supervisor_log = (kind == "logs").then(|| "supervisor".to_owned());
+            daemons.into_iter().filter(|name| !name.contains('@')).chain(supervisor_log).map(without_help).collect()
         }
         _ => Vec::new(),
     }
 }
 
 /// Names of daemons and instances, or numbers of operations. `None`: no supervisor answers.
-async fn of_supervisor(kind: &str, runtime: Option<&Path>, node: Option<u16>, env: &Env) -> Option<Words> {
-    if systemd::applies(runtime, node, env) {
+async fn supervisor_names(kind: &str, runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Option<Candidates> {
+    if systemd::runs_as_units(runtime_dir, node, env) {
         return None;
     }
-    let mut client = find::dial(&find::node_dir(runtime, node, env).ok()?, TIMEOUT).await.ok()?;
+    let mut client = discovery::dial(&discovery::node_dir(runtime_dir, node, env).ok()?, TIMEOUT).await.ok()?;
     if matches!(kind, "operations" | "running") {
         let ops = client.ops(pb::OpsRequest {}).await.ok()?.into_inner().ops;
-        let named = |op: &pb::OpSummary| if op.names.is_empty() { "everything".to_owned() } else { op.names.join(" ") };
-        let shown = ops.iter().rev().filter(|op| kind == "operations" || op.state != "done");
-        return Some(shown.map(|op| (op.op.to_string(), format!("{} {}, {}", op.kind, named(op), op.state))).collect());
+        let targets = |op: &pb::OpSummary| if op.names.is_empty() { "everything".to_owned() } else { op.names.join(" ") };
+        let visible = ops.iter().rev().filter(|op| kind == "operations" || op.state != "done");
+        return Some(visible.map(|op| (op.op.to_string(), format!("{} {}, {}", op.kind, targets(op), op.state))).collect());
     }
     let instances = client.status(pb::StatusRequest::default()).await.ok()?.into_inner().instances;
-    let state = |name: &str| instances.iter().find(|i| i.name == name).map_or_else(String::new, |i| state_name(i.state));
-    let own = (kind == "logs").then(|| "supervisor".to_owned());
-    let names = names::known(instances.iter().filter_map(|i| i.name.parse().ok())).into_iter().chain(own);
-    Some(names.map(|name| (name.clone(), state(&name))).collect())
+    let state_of = |name: &str| instances.iter().find(|i| i.name == name).map_or_else(String::new, |i| state_name(i.state));
+    let supervisor_log = (kind == "logs").then(|| "supervisor".to_owned());
+    let names = names::valid_names(instances.iter().filter_map(|i| i.name.parse().ok())).into_iter().chain(supervisor_log);
+    Some(names.map(|name| (name.clone(), state_of(&name))).collect())
 }
 
 /// Part of a candidate that bash inserts. Bash replaces only the text after the last word break character, but it replaces a typed `@` too. Source:
 /// `rl_special_prefixes` in bash's bashline.c.
-fn behind<'a>(value: &'a str, typed: &str, breaks: &str) -> &'a str {
-    let piece = |(at, c): (usize, char)| if c == '@' { at } else { at + c.len_utf8() };
-    let cut = typed.char_indices().rev().find(|(_, c)| breaks.contains(*c)).map_or(0, piece);
-    value.get(cut..).unwrap_or(value)
+fn bash_replacement<'a>(value: &'a str, input: &str, word_breaks: &str) -> &'a str {
+    let start_after_break = |(index, c): (usize, char)| if c == '@' { index } else { index + c.len_utf8() };
+    let start = input.char_indices().rev().find(|(_, c)| word_breaks.contains(*c)).map_or(0, start_after_break);
+    value.get(start..).unwrap_or(value)
 }
 
 /// Splits a command line like a shell. The last word is at the cursor, and is empty after a space.
-fn split(line: &str) -> Vec<String> {
+fn split_words(line: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut word = String::new();
     let mut quote = None;
@@ -184,34 +187,34 @@ fn split(line: &str) -> Vec<String> {
 mod tests {
     use super::*;
 
-    fn words(line: &str) -> Vec<String> {
-        possible(&split(line)).into_iter().map(|(word, _)| word).collect()
+    fn candidates_for(line: &str) -> Vec<String> {
+        clap_candidates(&split_words(line)).into_iter().map(|(word, _)| word).collect()
     }
 
     #[test]
-    fn words_are_those_of_a_shell() {
-        assert_eq!(split("wkctl why 'a b'\\ c"), ["wkctl", "why", "a b c"]);
-        assert_eq!(split("wkctl why "), ["wkctl", "why", ""]);
+    fn splits_words_like_a_shell() {
+        assert_eq!(split_words("wkctl why 'a b'\\ c"), ["wkctl", "why", "a b c"]);
+        assert_eq!(split_words("wkctl why "), ["wkctl", "why", ""]);
     }
 
     #[test]
-    fn commands_and_options_come_from_the_definitions() {
-        let commands = words("wkctl ");
+    fn completes_commands_and_options_from_clap() {
+        let commands = candidates_for("wkctl ");
         assert!(["status", "roll", "op", "completion"].iter().all(|c| commands.iter().any(|w| w == c)), "{commands:?}");
         assert!(!commands.iter().any(|w| w == "complete" || w == "quiesce" || w.starts_with('-')), "hidden ones are not offered");
-        assert!(words("wkctl --node 1001 op ").contains(&"cancel".to_owned()));
-        let options = words("wkctl roll worker --");
+        assert!(candidates_for("wkctl --node 1001 op ").contains(&"cancel".to_owned()));
+        let options = candidates_for("wkctl roll worker --");
         assert!(["--surge", "--canary", "--dry-run", "--runtime"].iter().all(|o| options.iter().any(|w| w == o)), "{options:?}");
-        assert!(words("wkctl status -").contains(&"--watch".to_owned()));
-        assert_eq!(words("wkctl sta"), ["status", "start"]);
-        assert_eq!(words("wkctl status -o "), ["table", "json", "yaml", "name"]);
-        assert_eq!(words("wkctl completion "), ["bash", "zsh", "fish"]);
-        assert_eq!(words("wkctl status --output=js"), ["--output=json"]);
-        assert_eq!(words("wkctl graph --format "), ["tree", "dot", "mermaid"]);
+        assert!(candidates_for("wkctl status -").contains(&"--watch".to_owned()));
+        assert_eq!(candidates_for("wkctl sta"), ["status", "start"]);
+        assert_eq!(candidates_for("wkctl status -o "), ["table", "json", "yaml", "name"]);
+        assert_eq!(candidates_for("wkctl completion "), ["bash", "zsh", "fish"]);
+        assert_eq!(candidates_for("wkctl status --output=js"), ["--output=json"]);
+        assert_eq!(candidates_for("wkctl graph --format "), ["tree", "dot", "mermaid"]);
     }
 
     #[test]
-    fn arguments_say_what_is_to_be_asked() {
+    fn arguments_map_to_placeholders() {
         let cases = [
             ("wkctl why ", ":names"),
             ("wkctl --runtime /x why wor", ":names"),
@@ -231,17 +234,17 @@ mod tests {
             ("wkctl backup ", ":files"),
             ("wkctl restore --data ", ":directories"),
         ];
-        for (line, wanted) in cases {
-            assert_eq!(words(line), [wanted], "{line}");
+        for (line, expected) in cases {
+            assert_eq!(candidates_for(line), [expected], "{line}");
         }
         for line in ["wkctl why api ", "wkctl roll --canary ", "wkctl nodes drain "] {
-            assert!(words(line).is_empty(), "{line}: {:?}", words(line));
+            assert!(candidates_for(line).is_empty(), "{line}: {:?}", candidates_for(line));
         }
     }
 
     #[test]
-    fn without_a_node_the_fixed_names_are_offered() {
-        let names = |kind| fixed(kind).into_iter().map(|(name, _)| name).collect::<Vec<_>>();
+    fn offers_static_names_without_a_node() {
+        let names = |kind| static_names(kind).into_iter().map(|(name, _)| name).collect::<Vec<_>>();
         assert_eq!(names("pools"), ["worker.user=", "worker.channel=", "worker.push="]);
         assert!(names("logs").contains(&"supervisor".to_owned()) && names("names").contains(&"plugin-host".to_owned()));
         assert!(names("names").iter().all(|n| !n.contains('@')));
@@ -249,10 +252,10 @@ mod tests {
     }
 
     #[test]
-    fn bash_gets_only_what_it_replaces() {
-        let breaks = "\"'@><=;|&(:";
-        assert_eq!(behind("worker.user@1", "worker.user@", breaks), "@1");
-        assert_eq!(behind("worker.user@1", "wor", breaks), "worker.user@1");
-        assert_eq!(behind("--output=json", "--output=js", breaks), "json");
+    fn bash_candidate_starts_at_last_word_break() {
+        let word_breaks = "\"'@><=;|&(:";
+        assert_eq!(bash_replacement("worker.user@1", "worker.user@", word_breaks), "@1");
+        assert_eq!(bash_replacement("worker.user@1", "wor", word_breaks), "worker.user@1");
+        assert_eq!(bash_replacement("--output=json", "--output=js", word_breaks), "json");
     }
 }

@@ -11,7 +11,7 @@ use wk_config::Env;
 use wk_proto::cluster::v1::Code;
 use wk_proto::worker::v1::channel_admin_client::ChannelAdminClient;
 use wk_proto::worker::v1::{RebuildConversationsReply as Progress, RebuildConversationsRequest};
-use wk_rpc::status::{code_of, retryable};
+use wk_rpc::status::{code_of, is_retryable};
 use wk_rpc::{Row, TableWatch, dial_lazy};
 use wk_types::{Daemon, Exit, Incarnation, Pool};
 
@@ -20,77 +20,76 @@ use crate::failure::Failure;
 use crate::{json, systemd};
 
 /// The command gives up when a channel worker has not answered for this long. The job continues on the workers.
-const SILENT_MAX: Duration = Duration::from_secs(30);
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for one call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
-/// Pause between two progress queries.
-const ASK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Starts the job on every channel worker and shows its progress until the end.
-pub(crate) async fn rebuild(runtime: Option<&Path>, node: Option<u16>, output: Output, env: &Env) -> Result<Exit, Failure> {
-    let table = wk_rpc::table::watch(systemd::node_socket(runtime, node, env)?, "wkctl", 0);
-    let mut started = HashMap::new();
-    let mut heard = Instant::now();
-    let mut shown = None;
+pub(crate) async fn rebuild(runtime_dir: Option<&Path>, node: Option<u16>, output: Output, env: &Env) -> Result<Exit, Failure> {
+    let table = wk_rpc::table::watch(systemd::node_socket(runtime_dir, node, env)?, "wkctl", 0);
+    let mut baselines = HashMap::new();
+    let mut last_response_at = Instant::now();
+    let mut last_printed = None;
     loop {
-        match ask_all(&table, &mut started).await? {
+        match poll_workers(&table, &mut baselines).await? {
             Some(progress) => {
-                heard = Instant::now();
-                if shown.replace(progress) != Some(progress) {
-                    show(progress, output)?;
+                last_response_at = Instant::now();
+                if last_printed.replace(progress) != Some(progress) {
+                    print_progress(progress, output)?;
                 }
                 if progress.buckets_left == 0 {
-                    return finish(progress, output);
+                    return print_result(progress, output);
                 }
             }
-            None if heard.elapsed() > SILENT_MAX => {
+            None if last_response_at.elapsed() > UNRESPONSIVE_TIMEOUT => {
                 let text = "not every channel worker answers; those that have begun continue: look at `wkctl status`, then call this again";
                 return Err(Failure::new(Exit::Unreachable, text));
             }
             None => {}
         }
-        sleep(ASK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Total progress of all channel workers. Starts the job once on each process. `None`: one of them does not answer. Counts from before this
 /// command began are subtracted.
-async fn ask_all(table: &TableWatch, started: &mut HashMap<Incarnation, Progress>) -> Result<Option<Progress>, Failure> {
+async fn poll_workers(table: &TableWatch, baselines: &mut HashMap<Incarnation, Progress>) -> Result<Option<Progress>, Failure> {
     let table = table.get();
     let workers: Vec<&Row> = table.instances_of(Daemon::Worker(Pool::Channel)).collect();
-    if workers.is_empty() || !workers.iter().all(|row| row.dialable()) {
+    if workers.is_empty() || !workers.iter().all(|row| row.is_dialable()) {
         return Ok(None);
     }
-    let mut sum = Progress::default();
+    let mut total = Progress::default();
     for row in workers {
-        let request = RebuildConversationsRequest { start: !started.contains_key(&row.incarnation) };
+        let request = RebuildConversationsRequest { start: !baselines.contains_key(&row.incarnation) };
         let mut worker = ChannelAdminClient::new(dial_lazy(&row.link_socket));
         let progress = match timeout(CALL_TIMEOUT, worker.rebuild_conversations(request)).await {
             Ok(Ok(progress)) => progress.into_inner(),
             Ok(Err(status)) if code_of(&status) == Some(Code::Rejected) => return Err(Failure::new(Exit::Usage, status.message())),
             Ok(Err(status)) if code_of(&status) == Some(Code::NotReady) => return Err(Failure::new(Exit::Temporary, status.message())),
-            Ok(Err(status)) if !retryable(&status) => {
+            Ok(Err(status)) if !is_retryable(&status) => {
                 return Err(Failure::new(Exit::Bug, format!("{}: {}", row.name, status.message())));
             }
             Ok(Err(_)) | Err(_) => return Ok(None),
         };
-        let before = started.entry(row.incarnation).or_insert(progress);
-        sum.buckets_left += progress.buckets_left;
-        sum.channels += progress.channels.saturating_sub(before.channels);
-        sum.rows += progress.rows.saturating_sub(before.rows);
+        let baseline = baselines.entry(row.incarnation).or_insert(progress);
+        total.buckets_left += progress.buckets_left;
+        total.channels += progress.channels.saturating_sub(baseline.channels);
+        total.rows += progress.rows.saturating_sub(baseline.rows);
     }
-    Ok(Some(sum))
+    Ok(Some(total))
 }
 
-fn value(progress: Progress) -> serde_json::Value {
+fn progress_json(progress: Progress) -> serde_json::Value {
     json!({ "buckets_left": progress.buckets_left, "channels": progress.channels, "conversations": progress.rows })
 }
 
 /// Shows the progress: for people as a line that is overwritten on a terminal, for programs as lines of JSON.
-fn show(progress: Progress, output: Output) -> io::Result<()> {
+fn print_progress(progress: Progress, output: Output) -> io::Result<()> {
     let mut out = io::stdout().lock();
     match output {
-        Output::Json => writeln!(out, "{}", value(progress)),
+        Output::Json => writeln!(out, "{}", progress_json(progress)),
         Output::Table if out.is_terminal() => {
             write!(out, "\r\x1b[2K{} channels looked at, {} parts left", progress.channels, progress.buckets_left)?;
             out.flush()
@@ -99,15 +98,19 @@ fn show(progress: Progress, output: Output) -> io::Result<()> {
     }
 }
 
-fn finish(progress: Progress, output: Output) -> Result<Exit, Failure> {
+fn print_result(progress: Progress, output: Output) -> Result<Exit, Failure> {
     let mut out = io::stdout().lock();
     match output {
         Output::Table => {
-            let line = if out.is_terminal() { "\r\x1b[2K" } else { "" };
-            writeln!(out, "{line}{} conversations were missing and are made; {} channels looked at", progress.rows, progress.channels)?;
+            let clear_line = if out.is_terminal() { "\r\x1b[2K" } else { "" };
+            writeln!(
+                out,
+                "{clear_line}{} conversations were missing and are made; {} channels looked at",
+                progress.rows, progress.channels
+            )?;
         }
-        Output::Yaml => writeln!(out, "{}", json::yaml(&value(progress)))?,
+        Output::Yaml => writeln!(out, "{}", json::to_yaml(&progress_json(progress)))?,
         Output::Json | Output::Name => {}
     }
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }

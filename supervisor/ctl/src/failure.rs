@@ -6,10 +6,10 @@ use std::path::Path;
 
 use wk_types::Exit;
 
-use crate::patient::{self, ANSWER_WITHIN};
+use crate::client::{self, RESPONSE_TIMEOUT};
 
 /// Message when the running supervisor does not know a call.
-pub(crate) const OLDER: &str =
+pub(crate) const OLD_SUPERVISOR_MESSAGE: &str =
     "the supervisor that runs is older than this wkctl and does not know the command; `wkctl reexec` starts the installed one";
 
 /// Error of a command that could not do its work.
@@ -18,18 +18,18 @@ pub(crate) struct Failure {
     pub(crate) code: u8,
     pub(crate) message: String,
     /// Whether the reader has closed standard output.
-    pub(crate) unheard: bool,
+    pub(crate) is_broken_pipe: bool,
     /// Whether the supervisor is running but does not answer.
-    pub(crate) silent: bool,
+    pub(crate) is_unresponsive: bool,
 }
 
 impl Failure {
     pub(crate) fn new(exit: Exit, message: impl Into<String>) -> Self {
-        Self { code: exit.code(), message: message.into(), unheard: false, silent: false }
+        Self { code: exit.code(), message: message.into(), is_broken_pipe: false, is_unresponsive: false }
     }
 
     /// Error with an exit code from the supervisor.
-    pub(crate) fn told(code: u32, message: impl Into<String>) -> Self {
+    pub(crate) fn with_code(code: u32, message: impl Into<String>) -> Self {
         Self { code: u8::try_from(code).unwrap_or(Exit::Bug.code()), ..Self::new(Exit::Bug, message) }
     }
 }
@@ -42,14 +42,17 @@ impl fmt::Display for Failure {
 
 impl From<tonic::Status> for Failure {
     fn from(status: tonic::Status) -> Self {
-        if patient::gave_up(&status) {
-            return Self { silent: true, ..Self::new(Exit::Unreachable, format!("no answer within {} s", ANSWER_WITHIN.as_secs())) };
+        if client::is_timeout(&status) {
+            return Self {
+                is_unresponsive: true,
+                ..Self::new(Exit::Unreachable, format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs()))
+            };
         }
         let code = match status.code() {
             tonic::Code::PermissionDenied => Exit::Denied,
             tonic::Code::ResourceExhausted => Exit::Temporary,
-            tonic::Code::NotFound => return Self::new(Exit::Unknown, status.message()),
-            tonic::Code::Unimplemented => return Self::new(Exit::Bug, OLDER),
+            tonic::Code::NotFound => return Self::new(Exit::NotFound, status.message()),
+            tonic::Code::Unimplemented => return Self::new(Exit::Bug, OLD_SUPERVISOR_MESSAGE),
             tonic::Code::Unavailable | tonic::Code::Cancelled | tonic::Code::Unknown => Exit::Unreachable,
             _ => Exit::Bug,
         };
@@ -59,18 +62,18 @@ impl From<tonic::Status> for Failure {
 
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
-        let unheard = error.kind() == io::ErrorKind::BrokenPipe;
-        Self { unheard, ..Self::new(Exit::Bug, error.to_string()) }
+        let is_broken_pipe = error.kind() == io::ErrorKind::BrokenPipe;
+        Self { is_broken_pipe, ..Self::new(Exit::Bug, error.to_string()) }
     }
 }
 
 /// Error when a supervisor is running but does not answer, with advice on what to check.
-pub(crate) fn silent(dir: &Path, text: &str) -> Failure {
+pub(crate) fn unresponsive_supervisor(dir: &Path, text: &str) -> Failure {
     // Only the supervisor's user and root can read the lock file. For other users, the message has no pid.
     let lock = std::fs::read_to_string(dir.join("lock")).unwrap_or_default();
     let pid: Option<u32> = lock.trim().strip_prefix("pid ").and_then(|pid| pid.parse().ok());
     let state = pid.and_then(|pid| Some(procfs::process::Process::new(i32::try_from(pid).ok()?).ok()?.stat().ok()?.state));
-    let (who, next) = match (pid, state) {
+    let (pid_text, advice) = match (pid, state) {
         (Some(pid), Some('T' | 't')) => {
             (format!(" (pid {pid})"), format!("it is stopped (SIGSTOP, or a debugger); `kill -CONT {pid}` lets it go on"))
         }
@@ -80,5 +83,5 @@ pub(crate) fn silent(dir: &Path, text: &str) -> Failure {
         ),
         _ => (String::new(), "look at its process and at its supervisor.log".to_owned()),
     };
-    Failure::new(Exit::Unreachable, format!("the supervisor{who} gives {text}: {next}"))
+    Failure::new(Exit::Unreachable, format!("the supervisor{pid_text} gives {text}: {advice}"))
 }

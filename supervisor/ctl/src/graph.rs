@@ -8,59 +8,59 @@ use crate::paint::Paint;
 /// Draws the graph. `live`: with the present states.
 pub fn draw(graph: &pb::GraphReply, format: GraphFormat, live: bool, paint: Paint) -> String {
     match format {
-        GraphFormat::Tree => tree(graph, live, paint),
-        GraphFormat::Dot => dot(graph, live),
-        GraphFormat::Mermaid => mermaid(graph, live),
+        GraphFormat::Tree => draw_tree(graph, live, paint),
+        GraphFormat::Dot => draw_dot(graph, live),
+        GraphFormat::Mermaid => draw_mermaid(graph, live),
     }
 }
 
-fn node<'a>(graph: &'a pb::GraphReply, name: &str) -> Option<&'a pb::GraphNode> {
+fn find_node<'a>(graph: &'a pb::GraphReply, name: &str) -> Option<&'a pb::GraphNode> {
     graph.nodes.iter().find(|n| n.daemon == name)
 }
 
 /// Requirements that do not follow from another requirement. The others are left out, to keep the tree readable.
-fn direct<'a>(graph: &'a pb::GraphReply, of: &'a pb::GraphNode) -> Vec<&'a pb::GraphNode> {
-    let implied = |name: &str| of.requires.iter().any(|other| other != name && reaches(graph, other, name));
-    of.requires.iter().filter(|r| !implied(r)).filter_map(|r| node(graph, r)).collect()
+fn direct_requirements<'a>(graph: &'a pb::GraphReply, node: &'a pb::GraphNode) -> Vec<&'a pb::GraphNode> {
+    let is_implied = |name: &str| node.requires.iter().any(|other| other != name && is_reachable(graph, other, name));
+    node.requires.iter().filter(|r| !is_implied(r)).filter_map(|r| find_node(graph, r)).collect()
 }
 
-fn reaches(graph: &pb::GraphReply, from: &str, to: &str) -> bool {
-    node(graph, from).is_some_and(|n| n.requires.iter().any(|r| r == to || reaches(graph, r, to)))
+fn is_reachable(graph: &pb::GraphReply, from: &str, to: &str) -> bool {
+    find_node(graph, from).is_some_and(|n| n.requires.iter().any(|r| r == to || is_reachable(graph, r, to)))
 }
 
-fn label(n: &pb::GraphNode, live: bool) -> String {
-    let slots = if n.slots > 1 { format!(" ({}/{})", n.ready, n.slots) } else { String::new() };
-    let optional = if n.required { "" } else { " (optional)" };
-    if live { format!("{}{slots}{optional} {}", n.daemon, n.state) } else { format!("{}{optional}", n.daemon) }
+fn label(node: &pb::GraphNode, live: bool) -> String {
+    let slots = if node.slots > 1 { format!(" ({}/{})", node.ready, node.slots) } else { String::new() };
+    let optional = if node.required { "" } else { " (optional)" };
+    if live { format!("{}{slots}{optional} {}", node.daemon, node.state) } else { format!("{}{optional}", node.daemon) }
 }
 
-fn painted(n: &pb::GraphNode, live: bool, paint: Paint) -> String {
-    let text = label(n, live);
+fn colored_label(node: &pb::GraphNode, live: bool, paint: Paint) -> String {
+    let text = label(node, live);
     if !live {
         return text;
     }
-    let mark = match n.state.as_str() {
+    let mark = match node.state.as_str() {
         "ready" => "●",
         "failed" | "backoff" | "blocked" | "stuck" => "✗",
         "down" => "○",
         _ => "◐",
     };
-    let plain = text.strip_suffix(&n.state).unwrap_or(&text).to_owned();
-    format!("{plain}{}", paint.state(&n.state, &format!("{mark} {}", n.state)))
+    let plain = text.strip_suffix(&node.state).unwrap_or(&text).to_owned();
+    format!("{plain}{}", paint.for_state(&node.state, &format!("{mark} {}", node.state)))
 }
 
 /// Draws a tree whose roots are the daemons that no other requires. If a daemon appears again, its branches are not repeated.
-fn tree(graph: &pb::GraphReply, live: bool, paint: Paint) -> String {
-    let mut tree = Tree { graph, live, paint, lines: Vec::new(), drawn: Vec::new() };
+fn draw_tree(graph: &pb::GraphReply, live: bool, paint: Paint) -> String {
+    let mut printer = TreePrinter { graph, live, paint, lines: Vec::new(), drawn: Vec::new() };
     for root in graph.nodes.iter().filter(|n| !graph.nodes.iter().any(|o| o.requires.contains(&n.daemon))) {
-        tree.lines.push(painted(root, live, paint));
-        tree.branches(root, "");
+        printer.lines.push(colored_label(root, live, paint));
+        printer.draw_branches(root, "");
     }
-    tree.lines.join("\n")
+    printer.lines.join("\n")
 }
 
 /// A tree that is being drawn.
-struct Tree<'a> {
+struct TreePrinter<'a> {
     graph: &'a pb::GraphReply,
     live: bool,
     paint: Paint,
@@ -69,42 +69,42 @@ struct Tree<'a> {
     drawn: Vec<&'a str>,
 }
 
-impl<'a> Tree<'a> {
-    fn branches(&mut self, of: &'a pb::GraphNode, indent: &str) {
-        let below = direct(self.graph, of);
-        for (index, n) in below.iter().enumerate() {
-            let last = index + 1 == below.len();
-            let known = self.drawn.contains(&n.daemon.as_str());
-            let more = if known && !n.requires.is_empty() { " …" } else { "" };
-            let shown = painted(n, self.live, self.paint);
-            self.lines.push(format!("{indent}{}requires {shown}{more}", if last { "└─" } else { "├─" }));
-            if !known {
-                self.drawn.push(&n.daemon);
-                self.branches(n, &format!("{indent}{}", if last { "  " } else { "│ " }));
+impl<'a> TreePrinter<'a> {
+    fn draw_branches(&mut self, parent: &'a pb::GraphNode, indent: &str) {
+        let children = direct_requirements(self.graph, parent);
+        for (index, child) in children.iter().enumerate() {
+            let is_last = index + 1 == children.len();
+            let is_drawn = self.drawn.contains(&child.daemon.as_str());
+            let ellipsis = if is_drawn && !child.requires.is_empty() { " …" } else { "" };
+            let text = colored_label(child, self.live, self.paint);
+            self.lines.push(format!("{indent}{}requires {text}{ellipsis}", if is_last { "└─" } else { "├─" }));
+            if !is_drawn {
+                self.drawn.push(&child.daemon);
+                self.draw_branches(child, &format!("{indent}{}", if is_last { "  " } else { "│ " }));
             }
         }
     }
 }
 
-fn dot(graph: &pb::GraphReply, live: bool) -> String {
+fn draw_dot(graph: &pb::GraphReply, live: bool) -> String {
     let mut lines = vec!["digraph wukongim {".to_owned(), "  rankdir=LR;".to_owned()];
     for n in &graph.nodes {
         let style = if n.required { "solid" } else { "dashed" };
         lines.push(format!("  \"{}\" [label=\"{}\", style={style}];", n.daemon, label(n, live)));
     }
     for n in &graph.nodes {
-        lines.extend(direct(graph, n).iter().map(|r| format!("  \"{}\" -> \"{}\";", n.daemon, r.daemon)));
+        lines.extend(direct_requirements(graph, n).iter().map(|r| format!("  \"{}\" -> \"{}\";", n.daemon, r.daemon)));
     }
     lines.push("}".into());
     lines.join("\n")
 }
 
-fn mermaid(graph: &pb::GraphReply, live: bool) -> String {
+fn draw_mermaid(graph: &pb::GraphReply, live: bool) -> String {
     let id = |name: &str| name.replace(['.', '-'], "_");
     let mut lines = vec!["graph LR".to_owned()];
     lines.extend(graph.nodes.iter().map(|n| format!("  {}[\"{}\"]", id(&n.daemon), label(n, live))));
     for n in &graph.nodes {
-        lines.extend(direct(graph, n).iter().map(|r| format!("  {} --> {}", id(&n.daemon), id(&r.daemon))));
+        lines.extend(direct_requirements(graph, n).iter().map(|r| format!("  {} --> {}", id(&n.daemon), id(&r.daemon))));
     }
     lines.join("\n")
 }
@@ -132,19 +132,19 @@ mod tests {
     }
 
     #[test]
-    fn a_tree_leaves_out_what_is_implied() {
-        let text = draw(&graph(), GraphFormat::Tree, true, Paint { on: false });
-        let want =
+    fn tree_omits_transitive_requirements() {
+        let text = draw(&graph(), GraphFormat::Tree, true, Paint { enabled: false });
+        let expected =
             "plugin-host (optional) ◐ waiting\n└─requires api ◐ waiting\n  └─requires gateway ✗ backoff\n    └─requires cluster ● ready";
-        assert_eq!(text, want);
-        assert!(draw(&graph(), GraphFormat::Tree, false, Paint { on: false }).starts_with("plugin-host (optional)\n└─requires api\n"));
+        assert_eq!(text, expected);
+        assert!(draw(&graph(), GraphFormat::Tree, false, Paint { enabled: false }).starts_with("plugin-host (optional)\n└─requires api\n"));
     }
 
     #[test]
-    fn documents_have_their_forms() {
-        let dot = draw(&graph(), GraphFormat::Dot, false, Paint { on: false });
+    fn renders_dot_and_mermaid() {
+        let dot = draw(&graph(), GraphFormat::Dot, false, Paint { enabled: false });
         assert!(dot.contains("\"api\" -> \"gateway\";") && !dot.contains("\"api\" -> \"cluster\""), "{dot}");
-        let mermaid = draw(&graph(), GraphFormat::Mermaid, false, Paint { on: false });
+        let mermaid = draw(&graph(), GraphFormat::Mermaid, false, Paint { enabled: false });
         assert!(mermaid.contains("plugin_host --> api"), "{mermaid}");
     }
 }

@@ -17,122 +17,128 @@ use wk_types::{Daemon, Exit};
 
 use crate::cli::{ImportArgs, Output};
 use crate::failure::Failure;
+use crate::humanize::{format_duration, format_thousands};
 use crate::report::{plain_table, render};
-use crate::text::{age, thousands};
-use crate::webhooks::answer;
-use crate::{daemon, json};
+use crate::webhooks::await_response;
+use crate::{daemon_client, json};
 
 /// Variable with the token of the old server. On the command line, other users could see it.
-const TOKEN: &str = "WK_IMPORT_TOKEN";
-/// Pause between two progress queries.
-const ASK_EVERY: Duration = Duration::from_millis(250);
-/// Pause between two progress lines if the output is not a terminal.
-const LINE_EVERY: Duration = Duration::from_secs(10);
+const TOKEN_ENV_VAR: &str = "WK_IMPORT_TOKEN";
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval between progress lines if the output is not a terminal.
+const LINE_INTERVAL: Duration = Duration::from_secs(10);
 /// Time after the beginning of a phase before its rate is shown, because the first moments are not typical.
-const RATE_AFTER_MS: u64 = 3_000;
-/// Longest time without an answer. The api may be restarting.
-const AWAY_MAX: Duration = Duration::from_secs(60);
+const RATE_WARMUP_MS: u64 = 3_000;
+/// Longest time without a response. The api may be restarting.
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(60);
 
-type Api = ImportClient<Channel>;
+type ApiClient = ImportClient<Channel>;
 
-async fn dial(runtime: Option<&Path>, node: Option<u16>, env: &Env) -> Result<Api, Failure> {
-    Ok(ImportClient::new(daemon::dial(Daemon::Api, runtime, node, env).await?))
+async fn dial(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Result<ApiClient, Failure> {
+    Ok(ImportClient::new(daemon_client::dial(Daemon::Api, runtime_dir, node, env).await?))
 }
 
 /// Starts, stops or follows an import.
-pub(crate) async fn run(args: &ImportArgs, runtime: Option<&Path>, node: Option<u16>, output: Output, env: &Env) -> Result<Exit, Failure> {
-    let mut api = dial(runtime, node, env).await?;
+pub(crate) async fn run(
+    args: &ImportArgs,
+    runtime_dir: Option<&Path>,
+    node: Option<u16>,
+    output: Output,
+    env: &Env,
+) -> Result<Exit, Failure> {
+    let mut api = dial(runtime_dir, node, env).await?;
     if args.stop {
-        let state = answer(api.stop(pb::StopImportRequest {})).await?;
+        let state = await_response(api.stop(pb::StopImportRequest {})).await?;
         let text = if state.run == 0 {
             "no import goes on; all channels are open for writing"
         } else {
             "the import has ended; all channels are open for writing, and what was taken stays"
         };
-        return json::done(output, text);
+        return json::print_success(output, text);
     }
     if let Some(address) = &args.address {
-        let token = args.token.clone().or_else(|| env.get(TOKEN).map(str::to_owned)).unwrap_or_default();
+        let token = args.token.clone().or_else(|| env.get(TOKEN_ENV_VAR).map(str::to_owned)).unwrap_or_default();
         let address = address.clone();
         let dry_run = args.dry_run;
         let hold = args.hold;
         let parallel = args.parallel;
-        let reply = answer(api.start(pb::StartImportRequest { address, token, dry_run, hold, parallel })).await?;
+        let reply = await_response(api.start(pb::StartImportRequest { address, token, dry_run, hold, parallel })).await?;
         if let Some(pb::ImportEnd { code, text }) = reply.refused {
-            return Err(Failure::told(code, text));
+            return Err(Failure::with_code(code, text));
         }
     }
     let mut interrupt = signal(SignalKind::interrupt())?;
     // Both branches are cancel-safe, because the import goes on without this command.
     let state = tokio::select! {
-        state = follow(api, output, || dial(runtime, node, env)) => state?,
+        state = follow_progress(api, output, || dial(runtime_dir, node, env)) => state?,
         _ = interrupt.recv() => {
             writeln!(io::stderr(), "\nthe import goes on: `wkctl import` follows it, `wkctl import --stop` ends it")?;
             return Ok(Exit::TimedOut);
         }
     };
-    finish(&state, output)
+    print_result(&state, output)
 }
 
 /// Shows the progress until the import has ended.
-async fn follow<F>(mut api: Api, output: Output, dial: impl Fn() -> F) -> Result<ImportState, Failure>
+async fn follow_progress<F>(mut api_client: ApiClient, output: Output, dial: impl Fn() -> F) -> Result<ImportState, Failure>
 where
-    F: Future<Output = Result<Api, Failure>>,
+    F: Future<Output = Result<ApiClient, Failure>>,
 {
-    let mut shown = Shown { output, terminal: io::stdout().is_terminal(), last: ImportState::default(), at: None };
-    let mut heard = Instant::now();
+    let mut printer =
+        ProgressPrinter { output, is_terminal: io::stdout().is_terminal(), last_state: ImportState::default(), printed_at: None };
+    let mut last_response_at = Instant::now();
     loop {
-        match answer(api.look(pb::LookImportRequest {})).await {
+        match await_response(api_client.look(pb::LookImportRequest {})).await {
             // A restarted api may not have read the state of the import yet.
-            Ok(state) if state.run == 0 && shown.last.run != 0 && heard.elapsed() <= AWAY_MAX => {}
+            Ok(state) if state.run == 0 && printer.last_state.run != 0 && last_response_at.elapsed() <= UNRESPONSIVE_TIMEOUT => {}
             Ok(state) if state.run == 0 => {
                 let text = "no import goes on: wkctl import http://old-server:5001 begins one. If channels refuse messages because of an import, \
                             as after a restore, wkctl import --stop opens them";
                 return Err(Failure::new(Exit::Usage, text));
             }
             Ok(state) => {
-                heard = Instant::now();
-                shown.show(&state)?;
+                last_response_at = Instant::now();
+                printer.print(&state)?;
                 if state.end.is_some() {
                     return Ok(state);
                 }
             }
-            Err(failure) if heard.elapsed() > AWAY_MAX => return Err(failure),
+            Err(failure) if last_response_at.elapsed() > UNRESPONSIVE_TIMEOUT => return Err(failure),
             // A restarted api has another socket.
-            Err(_) => api = dial().await.unwrap_or(api),
+            Err(_) => api_client = dial().await.unwrap_or(api_client),
         }
-        sleep(ASK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Progress that was shown last.
-struct Shown {
+/// Prints the progress, and remembers what it printed last.
+struct ProgressPrinter {
     output: Output,
-    terminal: bool,
-    last: ImportState,
-    at: Option<Instant>,
+    is_terminal: bool,
+    last_state: ImportState,
+    printed_at: Option<Instant>,
 }
 
-impl Shown {
-    fn show(&mut self, state: &ImportState) -> io::Result<()> {
+impl ProgressPrinter {
+    fn print(&mut self, state: &ImportState) -> io::Result<()> {
         let mut out = io::stdout().lock();
-        let due = self.at.is_none_or(|at| at.elapsed() >= LINE_EVERY) || state.phase != self.last.phase;
+        let is_due = self.printed_at.is_none_or(|printed_at| printed_at.elapsed() >= LINE_INTERVAL) || state.phase != self.last_state.phase;
         match self.output {
-            Output::Table if self.terminal => {
-                write!(out, "\r\x1b[2K{}", line(state, now_ms()))?;
+            Output::Table if self.is_terminal => {
+                write!(out, "\r\x1b[2K{}", progress_line(state, now_ms()))?;
                 out.flush()?;
             }
-            _ if state.end.is_some() || !due => return Ok(()),
-            Output::Table => writeln!(out, "{}", line(state, now_ms()))?,
-            Output::Json | Output::Yaml => writeln!(out, "{}", json::of_stream(&value(state), self.output))?,
+            _ if state.end.is_some() || !is_due => return Ok(()),
+            Output::Table => writeln!(out, "{}", progress_line(state, now_ms()))?,
+            Output::Json | Output::Yaml => writeln!(out, "{}", json::stream_item(&state_json(state), self.output))?,
             Output::Name => {}
         }
-        (self.last, self.at) = (state.clone(), Some(Instant::now()));
+        (self.last_state, self.printed_at) = (state.clone(), Some(Instant::now()));
         Ok(())
     }
 }
 
-fn name(phase: ImportPhase) -> &'static str {
+fn phase_name(phase: ImportPhase) -> &'static str {
     match phase {
         ImportPhase::Unspecified | ImportPhase::Look => "look",
         ImportPhase::Claim => "claim",
@@ -143,12 +149,12 @@ fn name(phase: ImportPhase) -> &'static str {
     }
 }
 
-fn value(state: &ImportState) -> serde_json::Value {
-    json::with(state, json!({ "phase": name(state.phase()) }))
+fn state_json(state: &ImportState) -> serde_json::Value {
+    json::merge(state, json!({ "phase": phase_name(state.phase()) }))
 }
 
 /// Progress in one line: phase, done, left, rate and remaining time, or the reason why the import has stopped.
-fn line(state: &ImportState, now_ms: u64) -> String {
+fn progress_line(state: &ImportState, now_ms: u64) -> String {
     let phase = match state.phase() {
         ImportPhase::Unspecified | ImportPhase::Look => "looking",
         ImportPhase::Claim if state.dry_run => "counting channels",
@@ -158,32 +164,32 @@ fn line(state: &ImportState, now_ms: u64) -> String {
         ImportPhase::Messages => "messages",
         ImportPhase::Check => "comparing",
     };
-    let took_ms = now_ms.saturating_sub(state.phase_since_ms).max(1);
-    let rate = if took_ms < RATE_AFTER_MS { 0 } else { state.done * 1000 / took_ms };
-    let mut text = format!("{phase}: {}", thousands(state.done));
+    let elapsed_ms = now_ms.saturating_sub(state.phase_since_ms).max(1);
+    let rate = if elapsed_ms < RATE_WARMUP_MS { 0 } else { state.done * 1000 / elapsed_ms };
+    let mut text = format!("{phase}: {}", format_thousands(state.done));
     if state.all > 0 {
-        text += &format!(" of {}", thousands(state.all.max(state.done)));
+        text += &format!(" of {}", format_thousands(state.all.max(state.done)));
     }
     if rate > 0 {
-        text += &format!(", {} a second", thousands(rate));
+        text += &format!(", {} a second", format_thousands(rate));
         if state.all > state.done {
-            text += &format!(", {} left", age((state.all - state.done) * 1000 / rate));
+            text += &format!(", {} left", format_duration((state.all - state.done) * 1000 / rate));
         }
     }
     if state.trouble.is_empty() { text } else { format!("{text}; waits: {}", state.trouble) }
 }
 
 /// Table of results.
-fn table(state: &ImportState) -> String {
+fn render_table(state: &ImportState) -> String {
     let mut table = plain_table(&["", "THERE", "TAKEN", "REPLACED HERE"], 1);
     for row in state.rows.iter().filter(|row| row.there + row.taken > 0) {
-        let count = |count: u64| if count == 0 { "-".to_owned() } else { thousands(count) };
-        table.add_row(vec![row.what.clone(), thousands(row.there), count(row.taken), count(row.replaced)]);
+        let format_count = |format_count: u64| if format_count == 0 { "-".to_owned() } else { format_thousands(format_count) };
+        table.add_row(vec![row.what.clone(), format_thousands(row.there), format_count(row.taken), format_count(row.replaced)]);
     }
     let mut text = render(&table);
-    for left in &state.left {
-        let more = if left.count > left.examples.len() as u64 { ", …" } else { "" };
-        text += &format!("\nleft out: {} ({}): {}{more}", left.why, thousands(left.count), left.examples.join(", "));
+    for skipped in &state.left {
+        let ellipsis = if skipped.count > skipped.examples.len() as u64 { ", …" } else { "" };
+        text += &format!("\nleft out: {} ({}): {}{ellipsis}", skipped.why, format_thousands(skipped.count), skipped.examples.join(", "));
     }
     for warning in &state.warnings {
         text += &format!("\nwarning: {warning}");
@@ -191,24 +197,24 @@ fn table(state: &ImportState) -> String {
     text
 }
 
-fn finish(state: &ImportState, output: Output) -> Result<Exit, Failure> {
+fn print_result(state: &ImportState, output: Output) -> Result<Exit, Failure> {
     let end = state.end.clone().unwrap_or_default();
     let mut out = io::stdout().lock();
     match output {
         Output::Table => {
-            let line = if out.is_terminal() { "\r\x1b[2K" } else { "" };
-            writeln!(out, "{line}{}", table(state))?;
+            let clear_line = if out.is_terminal() { "\r\x1b[2K" } else { "" };
+            writeln!(out, "{clear_line}{}", render_table(state))?;
             if end.code == 0 {
-                let next = if state.dry_run { "nothing was changed" } else { "run the same command again to import newer data" };
-                writeln!(out, "{}", if end.text.is_empty() { next.to_owned() } else { format!("{}; {next}", end.text) })?;
+                let advice = if state.dry_run { "nothing was changed" } else { "run the same command again to import newer data" };
+                writeln!(out, "{}", if end.text.is_empty() { advice.to_owned() } else { format!("{}; {advice}", end.text) })?;
             }
         }
-        Output::Json | Output::Yaml => writeln!(out, "{}", json::of_stream(&value(state), output))?,
+        Output::Json | Output::Yaml => writeln!(out, "{}", json::stream_item(&state_json(state), output))?,
         Output::Name => {}
     }
     match end.code {
-        0 => Ok(Exit::Done),
-        code => Err(Failure::told(code, if end.text.is_empty() { "something differs: see the table".to_owned() } else { end.text })),
+        0 => Ok(Exit::Success),
+        code => Err(Failure::with_code(code, if end.text.is_empty() { "something differs: see the table".to_owned() } else { end.text })),
     }
 }
 
@@ -221,7 +227,8 @@ mod tests {
     use super::*;
 
     fn state() -> ImportState {
-        let row = |what: &str, there, taken| pb::ImportRow { what: what.to_owned(), there, taken, replaced: 0 };
+        let row =
+            |kind: &str, source_count, imported| pb::ImportRow { what: kind.to_owned(), there: source_count, taken: imported, replaced: 0 };
         ImportState {
             run: 1,
             phase: ImportPhase::Messages.into(),
@@ -235,21 +242,21 @@ mod tests {
     }
 
     #[test]
-    fn a_line_says_how_long_it_takes() {
-        assert_eq!(line(&state(), 11_000), "messages: 40,000 of 100,000, 4,000 a second, 15s left");
-        let waits = ImportState { trouble: "no answer".to_owned(), done: 0, all: 0, ..state() };
-        assert_eq!(line(&waits, 11_000), "messages: 0; waits: no answer");
-        assert_eq!(line(&state(), 1_500), "messages: 40,000 of 100,000", "too early to say");
+    fn progress_line_shows_rate_and_remaining_time() {
+        assert_eq!(progress_line(&state(), 11_000), "messages: 40,000 of 100,000, 4,000 a second, 15s left");
+        let stalled = ImportState { trouble: "no answer".to_owned(), done: 0, all: 0, ..state() };
+        assert_eq!(progress_line(&stalled, 11_000), "messages: 0; waits: no answer");
+        assert_eq!(progress_line(&state(), 1_500), "messages: 40,000 of 100,000", "too early to say");
     }
 
     #[test]
-    fn the_table_names_what_was_left_out() {
-        let text = table(&state());
+    fn table_lists_skipped_items() {
+        let text = render_table(&state());
         assert!(text.contains("1,200") && !text.contains("streams") && text.ends_with("left out: too long (7): g1, …"), "{text}");
     }
 
     #[test]
-    fn programs_read_the_name_of_the_phase() {
-        assert_eq!((&value(&state())["phase"], &value(&state())["done"]), (&json!("messages"), &json!(40_000)));
+    fn json_has_phase_name() {
+        assert_eq!((&state_json(&state())["phase"], &state_json(&state())["done"]), (&json!("messages"), &json!(40_000)));
     }
 }

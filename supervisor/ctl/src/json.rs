@@ -9,80 +9,80 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::Exit;
 
 use crate::cli::Output;
+use crate::event_format::state_name;
 use crate::failure::Failure;
-use crate::words::state_name;
 
-/// Fields of a message, extended or replaced by those in `more`.
-pub(crate) fn with(message: &impl Serialize, more: Value) -> Value {
-    let mut value = of(message);
-    if let (Value::Object(fields), Value::Object(more)) = (&mut value, more) {
-        fields.extend(more);
+/// Fields of a message, extended or replaced by those in `extra`.
+pub(crate) fn merge(message: &impl Serialize, extra: Value) -> Value {
+    let mut value = to_value(message);
+    if let (Value::Object(fields), Value::Object(extra)) = (&mut value, extra) {
+        fields.extend(extra);
     }
     value
 }
 
 /// Fields of a message.
-pub(crate) fn of(message: &impl Serialize) -> Value {
+pub(crate) fn to_value(message: &impl Serialize) -> Value {
     // This cannot fail, because all keys are strings.
     serde_json::to_value(message).unwrap_or_default()
 }
 
-/// Formats an answer as requested.
-pub(crate) fn text(output: Output, value: &Value, names: Vec<&str>, table: impl FnOnce() -> String) -> String {
+/// Formats a response as requested.
+pub(crate) fn render(output: Output, value: &Value, names: Vec<&str>, table: impl FnOnce() -> String) -> String {
     match output {
         Output::Table => table(),
         Output::Json => format!("{value:#}"),
-        Output::Yaml => yaml(value),
+        Output::Yaml => to_yaml(value),
         Output::Name => names.join("\n"),
     }
 }
 
-/// Prints an answer as requested.
+/// Prints a response as requested.
 pub(crate) fn print(output: Output, value: &Value, names: Vec<&str>, table: impl FnOnce() -> String) -> Result<Exit, Failure> {
-    writeln!(io::stdout(), "{}", text(output, value, names, table))?;
-    Ok(Exit::Done)
+    writeln!(io::stdout(), "{}", render(output, value, names, table))?;
+    Ok(Exit::Success)
 }
 
 /// Formats a message as one line (in YAML as one document). `text` is for people, `name` for `-o name`.
-pub(crate) fn line(output: Output, value: &Value, text: &str, name: &str) -> String {
+pub(crate) fn render_line(output: Output, value: &Value, text: &str, name: &str) -> String {
     match output {
         Output::Table => text.to_owned(),
         Output::Json => value.to_string(),
-        Output::Yaml => yaml(value),
+        Output::Yaml => to_yaml(value),
         Output::Name => name.to_owned(),
     }
 }
 
 /// Prints what was done.
-pub(crate) fn done(output: Output, message: &str) -> Result<Exit, Failure> {
-    writeln!(io::stdout(), "{}", line(output, &json!({ "code": 0, "message": message }), message, message))?;
-    Ok(Exit::Done)
+pub(crate) fn print_success(output: Output, message: &str) -> Result<Exit, Failure> {
+    writeln!(io::stdout(), "{}", render_line(output, &json!({ "code": 0, "message": message }), message, message))?;
+    Ok(Exit::Success)
 }
 
 /// Document of `wkctl status -o json`.
-pub(crate) fn status(snapshot: &pb::Snapshot) -> Value {
-    let op = |o: &pb::OpSummary| json!({ "op": o.op, "kind": o.kind, "names": o.names, "state": o.state, "age_ms": o.age_ms, "held_up_by": o.held_up_by });
-    let (instances, ops) = (snapshot.instances.iter().map(instance), snapshot.ops.iter().map(op));
-    with(snapshot, json!({ "schema": 1, "instances": instances.collect::<Value>(), "ops": ops.collect::<Value>() }))
+pub(crate) fn status_document(snapshot: &pb::Snapshot) -> Value {
+    let op_json = |summary: &pb::OpSummary| json!({ "op": summary.op, "kind": summary.kind, "names": summary.names, "state": summary.state, "age_ms": summary.age_ms, "held_up_by": summary.held_up_by });
+    let (instances, ops) = (snapshot.instances.iter().map(instance_json), snapshot.ops.iter().map(op_json));
+    merge(snapshot, json!({ "schema": 1, "instances": instances.collect::<Value>(), "ops": ops.collect::<Value>() }))
 }
 
 /// One instance in the status document.
-pub(crate) fn instance(i: &pb::InstanceStatus) -> Value {
-    with(i, json!({ "state": state_name(i.state) }))
+pub(crate) fn instance_json(instance: &pb::InstanceStatus) -> Value {
+    merge(instance, json!({ "state": state_name(instance.state) }))
 }
 
 /// One value of a stream: a line of JSON, or a document of YAML.
-pub(crate) fn of_stream(value: &Value, output: Output) -> String {
-    if output == Output::Yaml { format!("---\n{}", yaml(value)) } else { value.to_string() }
+pub(crate) fn stream_item(value: &Value, output: Output) -> String {
+    if output == Output::Yaml { format!("---\n{}", to_yaml(value)) } else { value.to_string() }
 }
 
 /// A value as YAML: block style, with strings quoted as in JSON, which is valid YAML.
-pub(crate) fn yaml(value: &Value) -> String {
-    lines(value).join("\n")
+pub(crate) fn to_yaml(value: &Value) -> String {
+    yaml_lines(value).join("\n")
 }
 
-fn lines(value: &Value) -> Vec<String> {
-    let indented = |value: &Value| lines(value).into_iter().map(|line| format!("  {line}"));
+fn yaml_lines(value: &Value) -> Vec<String> {
+    let indented = |value: &Value| yaml_lines(value).into_iter().map(|line| format!("  {line}"));
     let is_nested =
         |value: &Value| value.as_object().is_some_and(|map| !map.is_empty()) || value.as_array().is_some_and(|list| !list.is_empty());
     let entry = |(key, value): (&String, &Value)| match is_nested(value) {
@@ -98,7 +98,7 @@ fn lines(value: &Value) -> Vec<String> {
     match value {
         Value::Object(map) if !map.is_empty() => map.iter().flat_map(entry).collect(),
         Value::Array(list) if !list.is_empty() => list.iter().flat_map(item).collect(),
-        plain => vec![plain.to_string()],
+        scalar => vec![scalar.to_string()],
     }
 }
 
@@ -107,15 +107,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn yaml_is_blocks_of_json_scalars() {
+    fn yaml_uses_block_style_with_json_scalars() {
         let value = json!({ "a": 1, "b": [], "c": { "d": "x: y" }, "e": [{ "f": true, "g": [1, 2] }, "h"] });
-        let text = yaml(&value);
+        let text = to_yaml(&value);
         assert_eq!(text, "a: 1\nb: []\nc:\n  d: \"x: y\"\ne:\n  - f: true\n    g:\n      - 1\n      - 2\n  - \"h\"");
     }
 
     /// Catalogue row 70: a state of a newer supervisor is shown as its number.
     #[test]
-    fn row_70_an_unknown_state_is_its_number() {
+    fn row_70_unknown_state_is_shown_as_number() {
         assert_eq!(state_name(wk_proto::node::v1::State::Ready.into()), "ready");
         assert_eq!(state_name(99), "99");
     }

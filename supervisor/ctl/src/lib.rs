@@ -1,14 +1,15 @@
 //! `wkctl`, the command line of a node. Also contains code that the supervisor shares with it: names, tables for people, names of events,
 //! the first phase of a stop (quiesce), and what systemd knows about the node.
 //!
-//! Most commands ask the supervisor on `control.sock` (`find.rs`). If systemd runs each daemon as a unit of its own, they use `systemctl`
+//! Most commands ask the supervisor on `control.sock` (`discovery.rs`). If systemd runs each daemon as a unit of its own, they use `systemctl`
 //! (`systemd.rs`).
 //!
 //! The supervisor uses this crate, and never the other way round. The program `wkctl` is built with the supervisor, so that both are
 //! installed together.
 
+pub mod event_format;
 pub mod graph;
-pub mod installed;
+pub mod installation;
 pub mod limits;
 pub mod logs;
 mod manager;
@@ -17,27 +18,25 @@ mod nodes;
 pub mod paint;
 pub mod quiesce;
 pub mod report;
-pub mod sets;
-pub mod usage;
-pub mod words;
+pub mod resource_usage;
+pub mod unit_sets;
 
 mod alerts;
 mod analyze;
 mod backup;
-mod beside;
 mod cli;
+mod client;
 mod complete;
 mod conversations;
-mod daemon;
+mod daemon_client;
+mod discovery;
 mod events;
 mod failure;
-mod find;
+mod humanize;
 mod import;
 mod json;
-mod live;
-mod moment;
+mod live_view;
 mod ops;
-mod patient;
 mod plan;
 mod plugins;
 mod reexec;
@@ -45,12 +44,13 @@ mod restore;
 mod run;
 mod scale;
 mod screen;
-mod service;
 mod status;
+mod status_extras;
+mod status_table;
+mod supervisor_unit;
 mod systemctl;
 mod systemd;
-mod table;
-mod text;
+mod time_arg;
 mod traffic;
 mod webhooks;
 mod why;

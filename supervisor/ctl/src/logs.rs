@@ -10,9 +10,9 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::Exit;
 
 use crate::cli::Output;
+use crate::client::Client;
 use crate::failure::Failure;
 use crate::json;
-use crate::patient::Client;
 
 /// Width of the column with names, wide enough for most instances.
 const NAME_WIDTH: usize = "worker.channel@0".len();
@@ -44,16 +44,16 @@ impl Level {
 
 /// Time and level of the current entry of one log. An entry is a line that begins with a time, and the following lines that do not.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Header {
+pub struct EntryHeader {
     /// Time since 1970.
     pub time: Duration,
     /// `None`: not known.
     pub level: Option<Level>,
 }
 
-impl Header {
+impl EntryHeader {
     /// Reads the next line of the log, in text or JSON, and returns the header that applies to it.
-    pub fn read(&mut self, line: &str) -> Self {
+    pub fn update(&mut self, line: &str) -> Self {
         let (time, level) = match line.strip_prefix("{\"timestamp\":\"") {
             Some(rest) => (rest.split('"').next(), rest.split('"').nth(4)),
             None => (line.split(' ').next(), line.split_whitespace().nth(1)),
@@ -67,7 +67,7 @@ impl Header {
 
 /// Options of `wkctl logs`.
 #[derive(Debug)]
-pub(crate) struct Query {
+pub(crate) struct LogQuery {
     pub(crate) names: Vec<String>,
     pub(crate) follow: bool,
     pub(crate) lines: u32,
@@ -77,12 +77,12 @@ pub(crate) struct Query {
 }
 
 /// Prints the log lines that the supervisor sends.
-pub(crate) async fn run(mut client: Client, query: Query, output: Output) -> Result<Exit, Failure> {
-    let Query { names, follow, lines, since, level } = query;
+pub(crate) async fn run(mut client: Client, log_query: LogQuery, output: Output) -> Result<Exit, Failure> {
+    let LogQuery { names, follow, lines, since, level } = log_query;
     let since = Duration::from_millis(since.unwrap_or(0));
     // If only one daemon is named, the name column is only as wide as needed.
-    let mut widest = if names.len() == 1 { 0 } else { NAME_WIDTH };
-    let (mut named, mut headers) = (BTreeSet::new(), BTreeMap::<String, Header>::new());
+    let mut name_width = if names.len() == 1 { 0 } else { NAME_WIDTH };
+    let (mut printed_names, mut headers) = (BTreeSet::new(), BTreeMap::<String, EntryHeader>::new());
     let request = pb::LogsRequest { names, lines, follow, level: level.map(Level::name).unwrap_or_default() };
     let mut lines = client.logs(request).await?.into_inner();
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -90,23 +90,23 @@ pub(crate) async fn run(mut client: Client, query: Query, output: Output) -> Res
         // Both branches are cancel-safe: a stream, a signal.
         let line = tokio::select! {
             line = lines.message() => line?,
-            _ = interrupt.recv() => return Ok(Exit::Done),
+            _ = interrupt.recv() => return Ok(Exit::Success),
         };
-        let Some(line) = line else { return Ok(Exit::Done) };
-        let header = headers.entry(line.instance.clone()).or_default().read(&line.text);
+        let Some(line) = line else { return Ok(Exit::Success) };
+        let header = headers.entry(line.instance.clone()).or_default().update(&line.text);
         // UNTIL 0.5: the comparison of levels, which is for a supervisor of 0.3 that sends all levels.
         if header.time < since || header.level < level {
             continue;
         }
         let value = || serde_json::json!({ "instance": line.instance, "text": line.text });
         match output {
-            Output::Json | Output::Yaml => writeln!(io::stdout(), "{}", json::of_stream(&value(), output))?,
+            Output::Json | Output::Yaml => writeln!(io::stdout(), "{}", json::stream_item(&value(), output))?,
             // Print the name of each instance that has log lines, once.
-            Output::Name if named.insert(line.instance.clone()) => writeln!(io::stdout(), "{}", line.instance)?,
+            Output::Name if printed_names.insert(line.instance.clone()) => writeln!(io::stdout(), "{}", line.instance)?,
             Output::Name => {}
             Output::Table => {
-                widest = widest.max(line.instance.len());
-                writeln!(io::stdout(), "{:<widest$}  {}", line.instance, line.text)?;
+                name_width = name_width.max(line.instance.len());
+                writeln!(io::stdout(), "{:<name_width$}  {}", line.instance, line.text)?;
             }
         }
     }
@@ -117,12 +117,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_without_a_time_has_the_header_of_the_line_before_it() {
-        let wanted = Header { time: Duration::from_micros(1_700_000_000_123_456), level: Some(Level::Warn) };
+    fn continuation_line_inherits_previous_header() {
+        let expected = EntryHeader { time: Duration::from_micros(1_700_000_000_123_456), level: Some(Level::Warn) };
         for line in ["2023-11-14T22:13:20.123456Z  WARN wk_api: ERROR", r#"{"timestamp":"2023-11-14T22:13:20.123456Z","level":"WARN"}"#] {
-            let mut header = Header::default();
-            assert_eq!(header.read("an ERROR before the first entry"), Header::default());
-            assert_eq!([line, "", "   at src/main.rs"].map(|line| header.read(line)), [wanted; 3], "{line}");
+            let mut header = EntryHeader::default();
+            assert_eq!(header.update("an ERROR before the first entry"), EntryHeader::default());
+            assert_eq!([line, "", "   at src/main.rs"].map(|line| header.update(line)), [expected; 3], "{line}");
         }
     }
 }

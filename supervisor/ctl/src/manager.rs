@@ -10,28 +10,34 @@ use wk_types::{Daemon, Exit};
 
 use crate::cli::Output;
 use crate::failure::Failure;
-use crate::webhooks::answer;
-use crate::{daemon, json};
+use crate::webhooks::await_response;
+use crate::{daemon_client, json};
 
-/// Changes the password. `stdin`: reads the new one from the first line of the input.
-pub(crate) async fn password(runtime: Option<&Path>, node: Option<u16>, stdin: bool, output: Output, env: &Env) -> Result<Exit, Failure> {
-    let password = if stdin { first_line(&mut io::stdin().lock())? } else { String::new() };
-    let mut api = AccessClient::new(daemon::dial(Daemon::Api, runtime, node, env).await?);
-    let reply = answer(api.set_password(pb::SetPasswordRequest { password })).await?;
+/// Changes the password. `from_stdin`: reads the new one from the first line of the input.
+pub(crate) async fn set_password(
+    runtime_dir: Option<&Path>,
+    node: Option<u16>,
+    from_stdin: bool,
+    output: Output,
+    env: &Env,
+) -> Result<Exit, Failure> {
+    let password = if from_stdin { read_password(&mut io::stdin().lock())? } else { String::new() };
+    let mut api = AccessClient::new(daemon_client::dial(Daemon::Api, runtime_dir, node, env).await?);
+    let reply = await_response(api.set_password(pb::SetPasswordRequest { password })).await?;
     // With `-o name`, scripts get the password itself.
     json::print(output, &serde_json::json!({ "name": reply.name, "password": reply.password }), vec![reply.password.as_str()], || {
-        text(&reply)
+        format_reply(&reply)
     })
 }
 
-fn first_line(input: &mut impl io::BufRead) -> Result<String, Failure> {
+fn read_password(input: &mut impl io::BufRead) -> Result<String, Failure> {
     let mut line = String::new();
     input.read_line(&mut line)?;
     let password = line.trim_end_matches(['\n', '\r']);
     if password.is_empty() { Err(Failure::new(Exit::Usage, "the first line of the input is empty")) } else { Ok(password.to_owned()) }
 }
 
-fn text(reply: &pb::SetPasswordReply) -> String {
+fn format_reply(reply: &pb::SetPasswordReply) -> String {
     let pb::SetPasswordReply { name, password } = reply;
     if password.is_empty() {
         format!("{name} has the new password; all sessions of {name} have ended")
@@ -45,10 +51,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_line_is_the_password() {
+    fn reads_password_from_first_line() {
         for (input, password) in [("my own \n", "my own "), ("a\r\nb", "a"), ("a", "a")] {
-            assert_eq!(first_line(&mut input.as_bytes()).unwrap(), password);
+            assert_eq!(read_password(&mut input.as_bytes()).unwrap(), password);
         }
-        assert!(first_line(&mut "\nb".as_bytes()).is_err() && first_line(&mut "".as_bytes()).is_err());
+        assert!(read_password(&mut "\nb".as_bytes()).is_err() && read_password(&mut "".as_bytes()).is_err());
     }
 }

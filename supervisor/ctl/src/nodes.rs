@@ -1,4 +1,4 @@
-//! `wkctl nodes`: shows the nodes of the cluster, how complete each copy is, and why something waits. The cluster daemon answers.
+//! `wkctl nodes`: shows the nodes of the cluster, how complete each replica is, and why something waits. The cluster daemon answers.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,108 +13,110 @@ use wk_types::{Daemon, Exit};
 
 use crate::cli::{NodesCommand, Output};
 use crate::failure::Failure;
+use crate::humanize::format_duration;
 use crate::report::{plain_table, render};
-use crate::text::age;
-use crate::{daemon, json};
+use crate::{daemon_client, json};
 
 /// Timeout for one call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest wait until another node serves.
-const SERVES_WITHIN: Duration = Duration::from_secs(8);
-/// Pause between two checks for the serving node.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// A node that was silent for longer is shown as away. Unit: ms.
-const AWAY_MS: u64 = 2_000;
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(8);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A node that was silent for longer counts as unreachable. Unit: ms.
+const UNREACHABLE_AFTER_MS: u64 = 2_000;
 /// A node that lacks fewer entries than this counts as up to date, because these entries are probably in flight.
-const ON_THEIR_WAY: u64 = 100;
+const IN_FLIGHT_ENTRIES_MAX: u64 = 100;
 
 /// Carries out a command. Without one, shows the nodes.
 pub(crate) async fn run(
     command: Option<&NodesCommand>,
-    at: (Option<&Path>, Option<u16>),
+    node_selector: (Option<&Path>, Option<u16>),
     output: Output,
     env: &Env,
 ) -> Result<Exit, Failure> {
-    let mut nodes = NodesClient::new(daemon::dial(Daemon::Cluster, at.0, at.1, env).await?);
+    let mut client = NodesClient::new(daemon_client::dial(Daemon::Cluster, node_selector.0, node_selector.1, env).await?);
     let call = async {
         match command {
             None => {
-                let reply = nodes.list(NodesRequest {}).await?.into_inner();
+                let reply = client.list(NodesRequest {}).await?.into_inner();
                 let names: Vec<String> = reply.nodes.iter().map(|node| node.id.to_string()).collect();
-                Ok(json::print(output, &value(&reply), names.iter().map(String::as_str).collect(), || table(&reply)))
+                Ok(json::print(output, &nodes_json(&reply), names.iter().map(String::as_str).collect(), || render_table(&reply)))
             }
             Some(NodesCommand::Upgrade) => {
-                let reply = nodes.upgrade(UpgradeRequest {}).await?.into_inner();
+                let reply = client.upgrade(UpgradeRequest {}).await?.into_inner();
                 let text = match reply.before == reply.now {
                     true => format!("the cluster already uses all available features (level {})", reply.now),
                     false => {
                         format!("the cluster uses features {} now, {} before: older programs refuse its data", reply.now, reply.before)
                     }
                 };
-                Ok(json::done(output, &text))
+                Ok(json::print_success(output, &text))
             }
             Some(NodesCommand::Drain { id }) => {
-                nodes.drain(DrainRequest { node: (*id).into(), drained: true }).await?;
-                let home = others_serve(&mut nodes, (*id).into()).await?;
-                Ok(json::done(output, &format!("node {home} serves, node {id} keeps a copy until `wkctl nodes resume {id}`")))
+                client.drain(DrainRequest { node: (*id).into(), drained: true }).await?;
+                let serving_node = wait_for_failover(&mut client, (*id).into()).await?;
+                Ok(json::print_success(
+                    output,
+                    &format!("node {serving_node} serves, node {id} keeps a copy until `wkctl nodes resume {id}`"),
+                ))
             }
             Some(NodesCommand::Resume { id }) => {
-                nodes.drain(DrainRequest { node: (*id).into(), drained: false }).await?;
-                Ok(json::done(output, &format!("node {id} can take over again if the serving node fails")))
+                client.drain(DrainRequest { node: (*id).into(), drained: false }).await?;
+                Ok(json::print_success(output, &format!("node {id} can take over again if the serving node fails")))
             }
             Some(NodesCommand::Remove { id }) => {
-                nodes.remove(RemoveRequest { node: (*id).into() }).await?;
-                let left = nodes.list(NodesRequest {}).await.map_or(0, |reply| reply.into_inner().nodes.len());
-                Ok(json::done(output, &removed(*id, left)))
+                client.remove(RemoveRequest { node: (*id).into() }).await?;
+                let remaining = client.list(NodesRequest {}).await.map_or(0, |reply| reply.into_inner().nodes.len());
+                Ok(json::print_success(output, &removed_message(*id, remaining)))
             }
         }
     };
     match timeout(CALL_TIMEOUT, call).await {
-        Ok(Ok(done)) => done,
-        Ok(Err(status)) => Err(failed(&status)),
+        Ok(Ok(result)) => result,
+        Ok(Err(status)) => Err(status_failure(&status)),
         Err(_) => Err(Failure::new(Exit::Unreachable, "the cluster daemon does not answer: look at `wkctl why cluster`")),
     }
 }
 
 /// Reason why a backup on this node waits: too few nodes are available to confirm the newest messages. `None`: there are enough.
-pub(crate) async fn unconfirmed(runtime: Option<&Path>, node: Option<u16>, env: &Env) -> Option<String> {
-    let mut nodes = NodesClient::new(daemon::dial(Daemon::Cluster, runtime, node, env).await.ok()?);
-    let reply = timeout(CALL_TIMEOUT, nodes.list(NodesRequest {})).await.ok()?.ok()?.into_inner();
-    let away: Vec<String> = reply.votes.iter().filter(|id| !is_there(&reply, **id)).map(u32::to_string).collect();
+pub(crate) async fn missing_quorum_warning(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Option<String> {
+    let mut client = NodesClient::new(daemon_client::dial(Daemon::Cluster, runtime_dir, node, env).await.ok()?);
+    let reply = timeout(CALL_TIMEOUT, client.list(NodesRequest {})).await.ok()?.ok()?.into_inner();
+    let unreachable: Vec<String> = reply.votes.iter().filter(|id| !is_reachable(&reply, **id)).map(u32::to_string).collect();
     let text = format!(
         "waits a minute for node {} to confirm the newest messages; without an answer the backup has what is stored here",
-        away.join(" and node ")
+        unreachable.join(" and node ")
     );
-    (2 * away.len() >= reply.votes.len()).then_some(text).filter(|_| !away.is_empty())
+    (2 * unreachable.len() >= reply.votes.len()).then_some(text).filter(|_| !unreachable.is_empty())
 }
 
-fn is_there(reply: &NodesReply, id: u32) -> bool {
-    reply.nodes.iter().any(|node| node.id == id && node.silent_ms.is_some_and(|silent| silent <= AWAY_MS))
+fn is_reachable(reply: &NodesReply, id: u32) -> bool {
+    reply.nodes.iter().any(|node| node.id == id && node.silent_ms.is_some_and(|silent_ms| silent_ms <= UNREACHABLE_AFTER_MS))
 }
 
 /// Waits until another node serves, and returns its id.
-async fn others_serve(nodes: &mut NodesClient<Channel>, id: u32) -> Result<u32, tonic::Status> {
-    let began = Instant::now();
+async fn wait_for_failover(client: &mut NodesClient<Channel>, id: u32) -> Result<u32, tonic::Status> {
+    let started_at = Instant::now();
     loop {
-        if began.elapsed() > SERVES_WITHIN {
+        if started_at.elapsed() > FAILOVER_TIMEOUT {
             let text = format!("node {id} keeps serving until another node has caught up: see `wkctl nodes`");
             return Err(tonic::Status::deadline_exceeded(text));
         }
-        let home = nodes.list(NodesRequest {}).await?.into_inner().home;
-        if home != id {
-            return Ok(home);
+        let serving_node = client.list(NodesRequest {}).await?.into_inner().home;
+        if serving_node != id {
+            return Ok(serving_node);
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Text after a node was removed. `left`: number of remaining nodes, 0 if not known.
-fn removed(id: u16, left: usize) -> String {
+/// Text after a node was removed. `remaining`: number of remaining nodes, 0 if not known.
+fn removed_message(id: u16, remaining: usize) -> String {
     let text = format!("node {id} is taken out: stop it there. It may come back with an empty data folder and another cluster.nodeId");
-    if left == 2 { format!("{text}. Two nodes are left: when the one that serves dies, no other one takes over") } else { text }
+    if remaining == 2 { format!("{text}. Two nodes are left: when the one that serves dies, no other one takes over") } else { text }
 }
 
-fn failed(status: &tonic::Status) -> Failure {
+fn status_failure(status: &tonic::Status) -> Failure {
     let exit = match status.code() {
         tonic::Code::FailedPrecondition | tonic::Code::NotFound => Exit::Usage,
         tonic::Code::Unimplemented => return Failure::new(Exit::Usage, "the node runs an older version, which knows no other nodes"),
@@ -124,12 +126,12 @@ fn failed(status: &tonic::Status) -> Failure {
 }
 
 /// Values for programs.
-fn value(reply: &NodesReply) -> Value {
+fn nodes_json(reply: &NodesReply) -> Value {
     let node = |node: &NodeState| {
         json!({
             "id": node.id,
             "address": node.address,
-            "state": state(node),
+            "state": state_label(node),
             "drained": node.drained,
             "serves": node.id == reply.home,
             "silent_ms": node.silent_ms,
@@ -155,50 +157,50 @@ fn value(reply: &NodesReply) -> Value {
         "taken_out": reply.left,
         "nodes": nodes,
     });
-    json::with(&value, standing(reply))
+    json::merge(&value, cluster_health_json(reply))
 }
 
 /// State of the cluster, for programs.
-pub(crate) fn standing(reply: &NodesReply) -> Value {
-    let trouble = |trouble: &Trouble| {
-        let kind = trouble.kind().as_str_name().trim_start_matches("TROUBLE_KIND_").to_ascii_lowercase();
-        json!({ "node": trouble.node, "kind": kind, "text": trouble.text })
+pub(crate) fn cluster_health_json(reply: &NodesReply) -> Value {
+    let problem = |problem: &Trouble| {
+        let kind = problem.kind().as_str_name().trim_start_matches("TROUBLE_KIND_").to_ascii_lowercase();
+        json!({ "node": problem.node, "kind": kind, "text": problem.text })
     };
     json!({
         "outlook": reply.outlook,
         "may_fail": reply.may_fail,
         "nothing_stored": reply.nothing_stored,
-        "troubles": reply.troubles.iter().map(trouble).collect::<Vec<_>>(),
+        "troubles": reply.troubles.iter().map(problem).collect::<Vec<_>>(),
     })
 }
 
 /// Text about a problem of a node.
-pub(crate) fn line(trouble: &Trouble) -> String {
-    format!("node {}: {}", trouble.node, trouble.text)
+pub(crate) fn format_problem(problem: &Trouble) -> String {
+    format!("node {}: {}", problem.node, problem.text)
 }
 
-fn state(node: &NodeState) -> &'static str {
+fn state_label(node: &NodeState) -> &'static str {
     match node.silent_ms {
         None => "never seen",
-        Some(silent) if silent > AWAY_MS => "away",
+        Some(silent_ms) if silent_ms > UNREACHABLE_AFTER_MS => "away",
         Some(_) if !node.whole => "joining",
         Some(_) => "up",
     }
 }
 
-/// How complete the copies of a node are.
-fn copies(node: &NodeState) -> String {
+/// How complete the replicas of a node are.
+fn replica_status(node: &NodeState) -> String {
     match (node.groups_missing, node.behind) {
         _ if node.silent_ms.is_none() => "unknown".to_owned(),
         (0, 0) => "whole".to_owned(),
-        (0, behind) if behind < ON_THEIR_WAY && state(node) == "up" => "whole".to_owned(),
+        (0, behind) if behind < IN_FLIGHT_ENTRIES_MAX && state_label(node) == "up" => "whole".to_owned(),
         (0, behind) => format!("lacks {behind} entries"),
         (missing, _) => format!("has {} of {} groups", node.groups.saturating_sub(missing), node.groups),
     }
 }
 
 /// Table of nodes, with advice below it.
-fn table(reply: &NodesReply) -> String {
+fn render_table(reply: &NodesReply) -> String {
     if reply.left {
         return format!(
             "Node {} was taken out: stop it, or let it come back with an empty data folder and another cluster.nodeId",
@@ -207,9 +209,9 @@ fn table(reply: &NodesReply) -> String {
     }
     let mut table = plain_table(&["ID", "ADDRESS", "STATE", "ROLE", "COPY", "CLOCK", "VERSION"], 7);
     for node in &reply.nodes {
-        let state = match node.silent_ms.filter(|silent| *silent > AWAY_MS) {
-            Some(silent) => format!("away {}", age(silent)),
-            None => state(node).to_owned(),
+        let state = match node.silent_ms.filter(|silent_ms| *silent_ms > UNREACHABLE_AFTER_MS) {
+            Some(silent_ms) => format!("away {}", format_duration(silent_ms)),
+            None => state_label(node).to_owned(),
         };
         let role = match node.id == reply.home {
             true => "serves",
@@ -219,14 +221,15 @@ fn table(reply: &NodesReply) -> String {
         let clock = if node.clock_ms.abs() < 1_000 { "ok".to_owned() } else { format!("{:+} s", node.clock_ms / 1000) };
         let address = if node.address.is_empty() { "-".to_owned() } else { node.address.clone() };
         let version = if node.version.is_empty() { "-".to_owned() } else { node.version.clone() };
-        table.add_row(vec![node.id.to_string(), address, state, role.to_owned(), copies(node), clock, version]);
+        table.add_row(vec![node.id.to_string(), address, state, role.to_owned(), replica_status(node), clock, version]);
     }
     let mut text = render(&table);
-    reply.troubles.iter().for_each(|trouble| text.push_str(&format!("\n{}", line(trouble))));
+    reply.troubles.iter().for_each(|problem| text.push_str(&format!("\n{}", format_problem(problem))));
     for node in &reply.nodes {
-        let is_told = |why: &&String| reply.troubles.iter().any(|trouble| trouble.node == node.id && trouble.text.contains(why.as_str()));
-        for why in node.waits_for.iter().filter(|why| !is_told(why)) {
-            text.push_str(&format!("\nnode {}: {why}", node.id));
+        let is_reported =
+            |reason: &&String| reply.troubles.iter().any(|problem| problem.node == node.id && problem.text.contains(reason.as_str()));
+        for reason in node.waits_for.iter().filter(|reason| !is_reported(reason)) {
+            text.push_str(&format!("\nnode {}: {reason}", node.id));
         }
     }
     for node in reply.nodes.iter().filter(|node| !node.unlike.is_empty()) {
@@ -263,28 +266,32 @@ mod tests {
     }
 
     #[test]
-    fn who_takes_out_the_third_node_hears_what_two_cannot_do() {
-        assert!(removed(3, 2).ends_with("no other one takes over") && !removed(4, 3).contains("left:") && !removed(2, 0).contains("left:"));
+    fn removing_third_node_warns_about_failover() {
+        assert!(
+            removed_message(3, 2).ends_with("no other one takes over")
+                && !removed_message(4, 3).contains("left:")
+                && !removed_message(2, 0).contains("left:")
+        );
     }
 
     #[test]
-    fn the_table_says_who_is_there_and_what_waits() {
-        let late = NodeState { silent_ms: Some(75_000), clock_ms: -4_200, waits_for: vec!["does not answer".into()], ..node(2) };
-        let unlike = vec!["tokenAuthOn".into(), "webhook.httpAddr".into()];
-        let new = NodeState { whole: false, groups_missing: 3, drained: true, unlike, ..node(3) };
+    fn table_shows_node_states_and_problems() {
+        let unreachable = NodeState { silent_ms: Some(75_000), clock_ms: -4_200, waits_for: vec!["does not answer".into()], ..node(2) };
+        let differing_settings = vec!["tokenAuthOn".into(), "webhook.httpAddr".into()];
+        let joining = NodeState { whole: false, groups_missing: 3, drained: true, unlike: differing_settings, ..node(3) };
         let reply = NodesReply {
             node: 1,
             home: 1,
             features: 5,
             features_known: 6,
-            nodes: vec![node(1), late, new, NodeState { silent_ms: None, ..node(4) }],
+            nodes: vec![node(1), unreachable, joining, NodeState { silent_ms: None, ..node(4) }],
             votes: vec![1, 2, 3],
             troubles: vec![Trouble { node: 2, text: "is away: it does not answer".into(), ..Trouble::default() }],
             outlook: "Messages are stored, but no other node may fail now.".into(),
             ..NodesReply::default()
         };
-        let text = table(&reply);
-        for words in [
+        let text = render_table(&reply);
+        for expected in [
             "up",
             "serves",
             "whole",
@@ -301,14 +308,14 @@ mod tests {
             "\n\nMessages are stored, but no other node may fail now.",
             "wkctl nodes upgrade",
         ] {
-            assert!(text.contains(words), "{words}: {text}");
+            assert!(text.contains(expected), "{expected}: {text}");
         }
-        let alone = NodesReply { node: 1, home: 1, features: 4, features_known: 4, nodes: vec![node(1)], ..NodesReply::default() };
-        assert!(table(&alone).contains("alone"));
-        assert!(table(&NodesReply { left: true, ..alone }).starts_with("Node 1 was taken out"));
+        let single_node = NodesReply { node: 1, home: 1, features: 4, features_known: 4, nodes: vec![node(1)], ..NodesReply::default() };
+        assert!(render_table(&single_node).contains("alone"));
+        assert!(render_table(&NodesReply { left: true, ..single_node }).starts_with("Node 1 was taken out"));
         assert_eq!(text.matches("does not answer").count(), 1, "{text}");
-        assert_eq!(value(&reply)["nodes"][1]["state"], "away");
-        assert_eq!(value(&reply)["troubles"][0]["text"], "is away: it does not answer");
-        assert_eq!(value(&reply)["nodes"][2]["settings_unlike"], json!(["tokenAuthOn", "webhook.httpAddr"]));
+        assert_eq!(nodes_json(&reply)["nodes"][1]["state"], "away");
+        assert_eq!(nodes_json(&reply)["troubles"][0]["text"], "is away: it does not answer");
+        assert_eq!(nodes_json(&reply)["nodes"][2]["settings_unlike"], json!(["tokenAuthOn", "webhook.httpAddr"]));
     }
 }

@@ -8,15 +8,15 @@ use wk_proto::supervisor::v1 as pb;
 use wk_proto::supervisor::v1::op_event::End;
 use wk_types::Exit;
 
-use crate::cli::{Output, Waiting};
+use crate::cli::{OpOptions, Output};
+use crate::client::Client;
 use crate::failure::Failure;
-use crate::patient::Client;
 use crate::report;
 use crate::{json, plan};
 
 /// An operation to start or to follow.
 #[derive(Debug, Clone)]
-pub(crate) enum Ask {
+pub(crate) enum Operation {
     Start(pb::OpRequest),
     Stop(pb::OpRequest),
     Restart {
@@ -30,14 +30,14 @@ pub(crate) enum Ask {
     Wait(u64),
 }
 
-impl Ask {
-    fn into_plan(self) -> pb::PlanRequest {
+impl Operation {
+    fn into_plan_request(self) -> pb::PlanRequest {
         let (kind, op, scale) = match self {
-            Self::Start(r) => ("start", Some(r), None),
-            Self::Stop(r) => ("stop", Some(r), None),
+            Self::Start(request) => ("start", Some(request), None),
+            Self::Stop(request) => ("stop", Some(request), None),
             Self::Restart { request, .. } => ("restart", Some(request), None),
-            Self::Roll(r) => ("roll", Some(r), None),
-            Self::Scale(r) => ("scale", None, Some(r)),
+            Self::Roll(request) => ("roll", Some(request), None),
+            Self::Scale(request) => ("scale", None, Some(request)),
             Self::Wait(_) => ("", None, None),
         };
         pb::PlanRequest { kind: kind.into(), op, scale }
@@ -45,22 +45,22 @@ impl Ask {
 }
 
 /// Runs the operation, prints its events, and returns its exit code.
-pub(crate) async fn run(mut client: Client, ask: Ask, waiting: &Waiting, output: Output) -> Result<Exit, Failure> {
-    if waiting.dry_run {
-        let reply = client.plan(ask.into_plan()).await?.into_inner();
+pub(crate) async fn run(mut client: Client, operation: Operation, op_options: &OpOptions, output: Output) -> Result<Exit, Failure> {
+    if op_options.dry_run {
+        let reply = client.plan(operation.into_plan_request()).await?.into_inner();
         return plan::print(&reply, output);
     }
-    let mut op = 0;
-    let follow = follow(client, ask, output, &mut op);
-    match waiting.timeout {
+    let mut op_id = 0;
+    let follow = follow(client, operation, output, &mut op_id);
+    match op_options.timeout {
         None => follow.await,
-        Some(within) => match tokio::time::timeout(within, follow).await {
-            Ok(code) => code,
+        Some(timeout) => match tokio::time::timeout(timeout, follow).await {
+            Ok(result) => result,
             Err(_) => {
-                let within = humantime::format_duration(within);
-                let text = match op {
-                    0 => format!("no answer after {within}; `wkctl op ls` tells whether it has begun"),
-                    op => format!("not done after {within}; it goes on: wkctl op wait {op}"),
+                let timeout = humantime::format_duration(timeout);
+                let text = match op_id {
+                    0 => format!("no answer after {timeout}; `wkctl op ls` tells whether it has begun"),
+                    op_id => format!("not done after {timeout}; it goes on: wkctl op wait {op_id}"),
                 };
                 Err(Failure::new(Exit::TimedOut, text))
             }
@@ -68,58 +68,61 @@ pub(crate) async fn run(mut client: Client, ask: Ask, waiting: &Waiting, output:
     }
 }
 
-async fn follow(mut client: Client, ask: Ask, output: Output, op: &mut u64) -> Result<Exit, Failure> {
-    let restarts_all = output == Output::Table && matches!(&ask, Ask::Restart { request, .. } if request.names.is_empty());
+async fn follow(mut client: Client, operation: Operation, output: Output, op_id: &mut u64) -> Result<Exit, Failure> {
+    let restarts_all = output == Output::Table && matches!(&operation, Operation::Restart { request, .. } if request.names.is_empty());
     // A restart of the whole node has many steps. They are only printed if it fails.
-    let is_brief = restarts_all && matches!(ask, Ask::Restart { verbose: false, .. });
+    let is_brief = restarts_all && matches!(operation, Operation::Restart { verbose: false, .. });
     let mut steps = Vec::new();
-    if output == Output::Table && matches!(ask, Ask::Restart { .. } | Ask::Roll(_)) {
-        let plan = client.plan(ask.clone().into_plan()).await?.into_inner();
-        if let Some(text) = report::disconnects(&plan) {
+    if output == Output::Table && matches!(operation, Operation::Restart { .. } | Operation::Roll(_)) {
+        let plan = client.plan(operation.clone().into_plan_request()).await?.into_inner();
+        if let Some(text) = report::disconnect_warning(&plan) {
             let tip = if restarts_all { "\n`wkctl roll` restarts the daemons one by one, and clients stay connected" } else { "" };
             writeln!(io::stdout(), "{text}{tip}")?;
         }
     }
-    let events: Result<Response<Streaming<pb::OpEvent>>, tonic::Status> = match ask {
-        Ask::Start(request) => client.start(request).await,
-        Ask::Stop(request) => client.stop(request).await,
-        Ask::Restart { request, .. } => client.restart(request).await,
-        Ask::Roll(request) => client.roll(request).await,
-        Ask::Scale(request) => client.scale(request).await,
-        Ask::Wait(op) => client.wait_op(pb::OpId { op }).await,
+    let events: Result<Response<Streaming<pb::OpEvent>>, tonic::Status> = match operation {
+        Operation::Start(request) => client.start(request).await,
+        Operation::Stop(request) => client.stop(request).await,
+        Operation::Restart { request, .. } => client.restart(request).await,
+        Operation::Roll(request) => client.roll(request).await,
+        Operation::Scale(request) => client.scale(request).await,
+        Operation::Wait(op_id) => client.wait_op(pb::OpId { op: op_id }).await,
     };
-    let later = "`wkctl op ls` shows whether the operation began";
+    let hint = "`wkctl op ls` shows whether the operation began";
     let mut events = events.map_err(|status| {
         let failure = Failure::from(status);
-        if failure.silent { Failure { message: format!("{} ({later})", failure.message), ..failure } } else { failure }
+        if failure.is_unresponsive { Failure { message: format!("{} ({hint})", failure.message), ..failure } } else { failure }
     })?;
     let events = events.get_mut();
     let mut progress = Progress::new(output);
     while let Some(event) = events.message().await? {
-        *op = event.op.max(*op);
+        *op_id = event.op.max(*op_id);
         if output != Output::Table {
             if output == Output::Json {
-                writeln!(io::stdout(), "{}", to_json(&event))?;
+                writeln!(io::stdout(), "{}", event_json(&event))?;
             }
             if let Some(End::Done(end)) = event.end {
-                return finish(&end, output);
+                return print_result(&end, output);
             }
             continue;
         }
         match event.end {
-            None if !event.held_up_by.is_empty() => progress.held_up(event.at_us, &event.held_up_by)?,
+            None if !event.held_up_by.is_empty() => progress.show_blockers(event.at_us, &event.held_up_by)?,
             None if event.text.is_empty() => {}
-            None if is_brief => steps.push(step(&event)),
-            None => progress.line(&step(&event))?,
+            None if is_brief => steps.push(format_step(&event)),
+            None => progress.print_line(&format_step(&event))?,
             Some(End::Done(end)) if is_brief && end.code == 0 => {
                 // Of each table, print only the line with the totals.
-                report::end_text(&end).split("\n\n").filter_map(|table| table.lines().last()).try_for_each(|line| progress.line(line))?;
-                return json::done(output, &end.message);
+                report::op_end_details(&end)
+                    .split("\n\n")
+                    .filter_map(|table| table.lines().last())
+                    .try_for_each(|line| progress.print_line(line))?;
+                return json::print_success(output, &end.message);
             }
             Some(End::Done(end)) => {
-                steps.iter().try_for_each(|step| progress.line(step))?;
+                steps.iter().try_for_each(|step| progress.print_line(step))?;
                 progress.clear()?;
-                return finish(&end, output);
+                return print_result(&end, output);
             }
         }
     }
@@ -127,47 +130,47 @@ async fn follow(mut client: Client, ask: Ask, output: Output, op: &mut u64) -> R
     Err(Failure::new(Exit::Unreachable, "the supervisor ended before the operation did"))
 }
 
-fn step(event: &pb::OpEvent) -> String {
-    format!("{:>10} ms  {:<18} {}", report::ms(event.at_us), event.instance, event.text)
+fn format_step(event: &pb::OpEvent) -> String {
+    format!("{:>10} ms  {:<18} {}", report::micros_as_ms(event.at_us), event.instance, event.text)
 }
 
 /// Progress line that says which instances the operation waits for. On a terminal it stays at the bottom; otherwise a line is printed for
 /// each change.
 struct Progress {
-    terminal: bool,
-    shown: bool,
-    last: String,
+    is_terminal: bool,
+    is_visible: bool,
+    last_blockers: String,
 }
 
 impl Progress {
     fn new(output: Output) -> Self {
-        Self { terminal: io::stdout().is_terminal() && output == Output::Table, shown: false, last: String::new() }
+        Self { is_terminal: io::stdout().is_terminal() && output == Output::Table, is_visible: false, last_blockers: String::new() }
     }
 
     fn clear(&mut self) -> io::Result<()> {
-        if std::mem::take(&mut self.shown) {
+        if std::mem::take(&mut self.is_visible) {
             write!(io::stdout(), "\r\x1b[2K")?;
         }
         io::stdout().flush()
     }
 
-    fn line(&mut self, text: &str) -> io::Result<()> {
+    fn print_line(&mut self, text: &str) -> io::Result<()> {
         self.clear()?;
         writeln!(io::stdout(), "{text}")
     }
 
-    fn held_up(&mut self, at_us: u64, by: &[String]) -> io::Result<()> {
-        let who = by.iter().map(|b| b.split(':').next().unwrap_or(b)).collect::<Vec<_>>().join(", ");
-        if self.terminal {
+    fn show_blockers(&mut self, at_us: u64, blockers: &[String]) -> io::Result<()> {
+        let blocker_names = blockers.iter().map(|blocker| blocker.split(':').next().unwrap_or(blocker)).collect::<Vec<_>>().join(", ");
+        if self.is_terminal {
             self.clear()?;
-            let line = format!("{:>10} ms  waiting for {}", report::ms(at_us), by.join(" · "));
+            let line = format!("{:>10} ms  waiting for {}", report::micros_as_ms(at_us), blockers.join(" · "));
             let width = crate::screen::width().unwrap_or(80);
             write!(io::stdout(), "{}", line.chars().take(width.saturating_sub(1)).collect::<String>())?;
-            self.shown = true;
+            self.is_visible = true;
             io::stdout().flush()
-        } else if who != self.last {
-            self.last = who;
-            writeln!(io::stdout(), "{:>10} ms  waiting for {}", report::ms(at_us), by.join(" · "))
+        } else if blocker_names != self.last_blockers {
+            self.last_blockers = blocker_names;
+            writeln!(io::stdout(), "{:>10} ms  waiting for {}", report::micros_as_ms(at_us), blockers.join(" · "))
         } else {
             Ok(())
         }
@@ -181,55 +184,55 @@ impl Drop for Progress {
     }
 }
 
-fn to_json(event: &pb::OpEvent) -> serde_json::Value {
-    json::with(event, json!({ "end": event.end.as_ref().map(|End::Done(end)| end) }))
+fn event_json(event: &pb::OpEvent) -> serde_json::Value {
+    json::merge(event, json!({ "end": event.end.as_ref().map(|End::Done(end)| end) }))
 }
 
-fn finish(end: &pb::OpEnd, output: Output) -> Result<Exit, Failure> {
+fn print_result(end: &pb::OpEnd, output: Output) -> Result<Exit, Failure> {
     let mut out = io::stdout().lock();
-    let text = report::end_text(end);
+    let text = report::op_end_details(end);
     if !text.is_empty() && output == Output::Table {
         writeln!(out, "\n{text}\n")?;
     }
     if output == Output::Yaml {
-        writeln!(out, "{}", json::yaml(&json::of(end)))?;
+        writeln!(out, "{}", json::to_yaml(&json::to_value(end)))?;
     }
     if end.code == 0 {
         if output == Output::Table {
             writeln!(out, "{}", end.message)?;
         }
-        Ok(Exit::Done)
+        Ok(Exit::Success)
     } else {
         out.flush()?;
-        Err(Failure::told(end.code, end.message.clone()))
+        Err(Failure::with_code(end.code, end.message.clone()))
     }
 }
 
 /// `wkctl op ls`.
 pub(crate) async fn list(mut client: Client, output: Output) -> Result<Exit, Failure> {
     let ops = client.ops(pb::OpsRequest {}).await?.into_inner().ops;
-    let numbers: Vec<String> = ops.iter().map(|o| o.op.to_string()).collect();
-    json::print(output, &json::of(&ops), numbers.iter().map(String::as_str).collect(), || table(&ops))
+    let ids: Vec<String> = ops.iter().map(|op| op.op.to_string()).collect();
+    json::print(output, &json::to_value(&ops), ids.iter().map(String::as_str).collect(), || render_table(&ops))
 }
 
-fn table(ops: &[pb::OpSummary]) -> String {
+fn render_table(ops: &[pb::OpSummary]) -> String {
     if ops.is_empty() {
         return "no operation yet".into();
     }
     let mut table = report::plain_table(&["ID", "WHAT", "STATE", "AGE", "TOOK", "CODE", "BY", "TEXT"], 8);
-    for o in ops {
-        let names = if o.names.is_empty() { "everything".to_owned() } else { o.names.join(" ") };
-        let done = o.state == "done";
-        let dash = |text: String| if done { text } else { "–".to_owned() };
+    for op in ops {
+        let names = if op.names.is_empty() { "everything".to_owned() } else { op.names.join(" ") };
+        let is_done = op.state == "done";
+        let or_dash = |text: String| if is_done { text } else { "–".to_owned() };
         table.add_row(vec![
-            o.op.to_string(),
-            format!("{} {names}", o.kind),
-            o.state.clone(),
-            crate::text::age(o.age_ms),
-            dash(crate::text::age(o.took_ms)),
-            dash(o.code.to_string()),
-            o.actor.clone(),
-            if done { o.message.clone() } else { o.held_up_by.join(" · ") },
+            op.op.to_string(),
+            format!("{} {names}", op.kind),
+            op.state.clone(),
+            crate::humanize::format_duration(op.age_ms),
+            or_dash(crate::humanize::format_duration(op.took_ms)),
+            or_dash(op.code.to_string()),
+            op.actor.clone(),
+            if is_done { op.message.clone() } else { op.held_up_by.join(" · ") },
         ]);
     }
     report::render(&table)

@@ -4,40 +4,40 @@
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Paint {
     /// Whether to write escape sequences.
-    pub on: bool,
+    pub enabled: bool,
 }
 
 impl Paint {
     /// Green.
-    pub fn good(self, text: &str) -> String {
-        self.wrap("32", text)
+    pub fn success(self, text: &str) -> String {
+        self.with_ansi_code("32", text)
     }
 
     /// Yellow.
     pub fn warn(self, text: &str) -> String {
-        self.wrap("33", text)
+        self.with_ansi_code("33", text)
     }
 
     /// Red.
-    pub fn bad(self, text: &str) -> String {
-        self.wrap("31", text)
+    pub fn error(self, text: &str) -> String {
+        self.with_ansi_code("31", text)
     }
 
     /// Bold.
-    pub fn strong(self, text: &str) -> String {
-        self.wrap("1", text)
+    pub fn bold(self, text: &str) -> String {
+        self.with_ansi_code("1", text)
     }
 
     /// `text` in the colour that belongs to a state.
-    pub(crate) fn state(self, state: &str, text: &str) -> String {
+    pub(crate) fn for_state(self, state: &str, text: &str) -> String {
         match state {
-            "ready" => self.good(text),
-            "failed" | "backoff" | "stuck" | "blocked" => self.bad(text),
+            "ready" => self.success(text),
+            "failed" | "backoff" | "stuck" | "blocked" => self.error(text),
             _ => self.warn(text),
         }
     }
 
-    fn wrap(self, code: &str, text: &str) -> String {
-        if self.on { format!("\x1b[{code}m{text}\x1b[0m") } else { text.to_owned() }
+    fn with_ansi_code(self, code: &str, text: &str) -> String {
+        if self.enabled { format!("\x1b[{code}m{text}\x1b[0m") } else { text.to_owned() }
     }
 }

@@ -11,8 +11,8 @@ use crate::report;
 /// Prints a plan. If the operation would be refused, returns the refusal.
 pub(crate) fn print(reply: &pb::PlanReply, output: Output) -> Result<Exit, Failure> {
     if reply.code != 0 {
-        return Err(Failure::told(reply.code, reply.message.clone()));
+        return Err(Failure::with_code(reply.code, reply.message.clone()));
     }
     let names = reply.steps.iter().map(|s| s.action.as_str()).collect();
-    json::print(output, &json::of(reply), names, || report::plan_table(reply))
+    json::print(output, &json::to_value(reply), names, || report::plan_table(reply))
 }

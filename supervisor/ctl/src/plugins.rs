@@ -1,6 +1,6 @@
 //! `wkctl plugins` and `wkctl plugin`: shows and changes plugins. The plugin host answers.
 
-mod show;
+mod display;
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,73 +18,73 @@ use wk_types::{Daemon, Exit};
 use crate::cli::{Output, PluginCommand};
 use crate::failure::Failure;
 use crate::paint::Paint;
-use crate::{daemon, json};
+use crate::{daemon_client, json};
 
-/// Timeout for one answer. The plugin may have to end first.
-const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+/// Timeout for one response. The plugin may have to end first.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for the download of a program.
-const INSTALL_WITHIN: Duration = Duration::from_secs(600);
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// Log lines of each plugin in the list of all plugins.
-const LINES_SHOWN: u32 = 3;
+const LOG_TAIL_LINES: u32 = 3;
 
-pub(crate) type Host = HostClient<Channel>;
+pub(crate) type PluginHostClient = HostClient<Channel>;
 
-pub(crate) async fn host(runtime: Option<&Path>, node: Option<u16>, env: &Env) -> Result<Host, Failure> {
-    let channel = daemon::dial(Daemon::PluginHost, runtime, node, env).await?;
+pub(crate) async fn connect(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Result<PluginHostClient, Failure> {
+    let channel = daemon_client::dial(Daemon::PluginHost, runtime_dir, node, env).await?;
     Ok(HostClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
 /// Plugin ids and states, for shell completion. Empty if the plugin host does not answer.
-pub(crate) async fn names(runtime: Option<&Path>, node: Option<u16>, env: &Env) -> Vec<(String, String)> {
-    let Ok(mut host) = host(runtime, node, env).await else { return Vec::new() };
+pub(crate) async fn completion_names(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Vec<(String, String)> {
+    let Ok(mut host) = connect(runtime_dir, node, env).await else { return Vec::new() };
     let plugins = host.list(pb::ListRequest::default()).await.map(|reply| reply.into_inner().plugins).unwrap_or_default();
-    plugins.iter().map(|plugin| (show::name(plugin).to_owned(), show::state(plugin).to_owned())).collect()
+    plugins.iter().map(|plugin| (display::plugin_name(plugin).to_owned(), display::state_label(plugin).to_owned())).collect()
 }
 
 /// `wkctl plugins`.
-pub(crate) async fn list(mut host: Host, output: Output, paint: Paint) -> Result<Exit, Failure> {
-    let plugins = answer(host.list(pb::ListRequest::default())).await?.plugins;
+pub(crate) async fn list(mut host: PluginHostClient, output: Output, paint: Paint) -> Result<Exit, Failure> {
+    let plugins = await_response(host.list(pb::ListRequest::default())).await?.plugins;
     let mut logs = Vec::new();
     for plugin in &plugins {
-        let request = pb::LogRequest { no: show::name(plugin).to_owned(), lines: LINES_SHOWN };
+        let request = pb::LogRequest { no: display::plugin_name(plugin).to_owned(), lines: LOG_TAIL_LINES };
         // A plugin that was started by hand has no log here.
         logs.push(host.log(request).await.map(|reply| reply.into_inner().lines).unwrap_or_default());
     }
-    let shown: Vec<_> = plugins.iter().zip(logs).collect();
-    let value = shown.iter().map(|(plugin, lines)| show::value(plugin, lines)).collect();
-    let names = plugins.iter().map(show::name).collect();
-    json::print(output, &value, names, || show::table(&shown, unix_ms(), paint))
+    let with_logs: Vec<_> = plugins.iter().zip(logs).collect();
+    let value = with_logs.iter().map(|(plugin, lines)| display::plugin_json(plugin, lines)).collect();
+    let names = plugins.iter().map(display::plugin_name).collect();
+    json::print(output, &value, names, || display::render_table(&with_logs, unix_ms(), paint))
 }
 
 /// `wkctl plugin …`.
-pub(crate) async fn run(mut host: Host, command: &PluginCommand, output: Output) -> Result<Exit, Failure> {
+pub(crate) async fn run(mut host: PluginHostClient, command: &PluginCommand, output: Output) -> Result<Exit, Failure> {
     match command {
         PluginCommand::Install { url } => {
-            let name = within(INSTALL_WITHIN, host.install(pb::InstallRequest { url: url.clone() })).await?.name;
-            json::done(output, &format!("{name} is installed"))
+            let name = await_with_timeout(INSTALL_TIMEOUT, host.install(pb::InstallRequest { url: url.clone() })).await?.name;
+            json::print_success(output, &format!("{name} is installed"))
         }
         PluginCommand::Configure { plugin, pairs } => configure(host, plugin, pairs, output).await,
         PluginCommand::Restart { plugin } => {
-            let known = find(&mut host, plugin).await?;
-            if !known.no.is_empty() && !known.enabled {
-                answer(host.enable(pb::EnableRequest { no: known.no, enabled: true })).await?;
+            let found = find_plugin(&mut host, plugin).await?;
+            if !found.no.is_empty() && !found.enabled {
+                await_response(host.enable(pb::EnableRequest { no: found.no, enabled: true })).await?;
             } else {
-                answer(host.restart(pb::RestartRequest { no: plugin.clone() })).await?;
+                await_response(host.restart(pb::RestartRequest { no: plugin.clone() })).await?;
             }
-            json::done(output, &format!("{plugin} has started"))
+            json::print_success(output, &format!("{plugin} has started"))
         }
         PluginCommand::Stop { plugin } => {
-            answer(host.enable(pb::EnableRequest { no: plugin.clone(), enabled: false })).await?;
-            json::done(output, &format!("{plugin} is stopped until `wkctl plugin restart {plugin}`"))
+            await_response(host.enable(pb::EnableRequest { no: plugin.clone(), enabled: false })).await?;
+            json::print_success(output, &format!("{plugin} is stopped until `wkctl plugin restart {plugin}`"))
         }
         PluginCommand::Remove { plugin, purge } => {
-            answer(host.uninstall(pb::UninstallRequest { no: plugin.clone(), purge: *purge })).await?;
-            json::done(output, &format!("{plugin} is removed{}", if *purge { " with its data" } else { "; its data stay" }))
+            await_response(host.uninstall(pb::UninstallRequest { no: plugin.clone(), purge: *purge })).await?;
+            json::print_success(output, &format!("{plugin} is removed{}", if *purge { " with its data" } else { "; its data stay" }))
         }
         PluginCommand::Log { plugin, lines } => {
-            let lines = answer(host.log(pb::LogRequest { no: plugin.clone(), lines: *lines })).await?.lines;
+            let lines = await_response(host.log(pb::LogRequest { no: plugin.clone(), lines: *lines })).await?.lines;
             if lines.is_empty() && output != Output::Json && output != Output::Yaml {
-                return Ok(Exit::Done);
+                return Ok(Exit::Success);
             }
             json::print(output, &lines.iter().cloned().collect(), lines.iter().map(String::as_str).collect(), || lines.join("\n"))
         }
@@ -95,24 +95,24 @@ pub(crate) async fn run(mut host: Host, command: &PluginCommand, output: Output)
     }
 }
 
-async fn find(host: &mut Host, no: &str) -> Result<pb::Plugin, Failure> {
-    let found = answer(host.list(pb::ListRequest { no: no.to_owned() })).await?.plugins.pop();
-    found.ok_or_else(|| Failure::new(Exit::Unknown, format!("there is no plugin {no}: `wkctl plugins` lists them")))
+async fn find_plugin(host: &mut PluginHostClient, plugin_id: &str) -> Result<pb::Plugin, Failure> {
+    let found = await_response(host.list(pb::ListRequest { no: plugin_id.to_owned() })).await?.plugins.pop();
+    found.ok_or_else(|| Failure::new(Exit::NotFound, format!("there is no plugin {plugin_id}: `wkctl plugins` lists them")))
 }
 
 /// Changes the given keys and keeps the others. Without any keys, shows the configuration.
-async fn configure(mut host: Host, no: &str, pairs: &[(String, String)], output: Output) -> Result<Exit, Failure> {
-    let plugin = find(&mut host, no).await?;
+async fn configure(mut host: PluginHostClient, plugin_id: &str, pairs: &[(String, String)], output: Output) -> Result<Exit, Failure> {
+    let plugin = find_plugin(&mut host, plugin_id).await?;
     let mut config: Map<String, Value> = serde_json::from_str(&plugin.config).unwrap_or_default();
     if pairs.is_empty() {
         let value = Value::Object(config.clone());
         let names = plugin.template.iter().map(|field| field.name.as_str()).collect();
-        return json::print(output, &value, names, || show::settings(&plugin, &config));
+        return json::print(output, &value, names, || display::render_settings(&plugin, &config));
     }
     for (key, text) in pairs {
         if !plugin.template.is_empty() && !plugin.template.iter().any(|field| field.name == *key) {
-            let known: Vec<_> = plugin.template.iter().map(|field| field.name.as_str()).collect();
-            return Err(Failure::new(Exit::Usage, format!("{no} has no key {key:?}: it has {}", known.join(", "))));
+            let known_keys: Vec<_> = plugin.template.iter().map(|field| field.name.as_str()).collect();
+            return Err(Failure::new(Exit::Usage, format!("{plugin_id} has no key {key:?}: it has {}", known_keys.join(", "))));
         }
         if text.is_empty() {
             config.remove(key);
@@ -122,20 +122,23 @@ async fn configure(mut host: Host, no: &str, pairs: &[(String, String)], output:
         }
     }
     let request = pb::ConfigureRequest { no: plugin.no.clone(), config: Value::Object(config).to_string() };
-    let pushed = answer(host.configure(request)).await?.pushed;
-    json::done(output, &format!("{no} is configured{}", if pushed { "" } else { "; the change applies when it connects" }))
+    let is_applied = await_response(host.configure(request)).await?.pushed;
+    json::print_success(
+        output,
+        &format!("{plugin_id} is configured{}", if is_applied { "" } else { "; the change applies when it connects" }),
+    )
 }
 
-async fn answer<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Failure> {
-    within(ANSWER_WITHIN, call).await
+async fn await_response<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Failure> {
+    await_with_timeout(RESPONSE_TIMEOUT, call).await
 }
 
-async fn within<T>(time: Duration, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Failure> {
-    let silent = || Failure::new(Exit::Unreachable, format!("the plugin host does not answer within {} s", time.as_secs()));
-    let answer = tokio::time::timeout(time, call).await.map_err(|_| silent())?;
+async fn await_with_timeout<T>(timeout: Duration, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Failure> {
+    let timeout_failure = || Failure::new(Exit::Unreachable, format!("the plugin host does not answer within {} s", timeout.as_secs()));
+    let answer = tokio::time::timeout(timeout, call).await.map_err(|_| timeout_failure())?;
     answer.map(Response::into_inner).map_err(|status| {
         let exit = match status.code() {
-            Code::NotFound => Exit::Unknown,
+            Code::NotFound => Exit::NotFound,
             Code::InvalidArgument | Code::FailedPrecondition => Exit::Usage,
             Code::DeadlineExceeded | Code::Aborted => Exit::Incomplete,
             Code::Unavailable | Code::Cancelled | Code::Unknown => Exit::Unreachable,

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
 use wk_proto::supervisor::v1 as pb;
 
+use crate::humanize::format_thousands;
 use crate::screen::width;
-use crate::text::thousands;
 
 /// Creates a table without borders, like those of `kubectl`.
 #[must_use]
-pub(crate) fn plain_table(header: &[&str], right_from: usize) -> Table {
+pub(crate) fn plain_table(header: &[&str], right_align_from: usize) -> Table {
     let mut table = Table::new();
     table.load_style(presets::NOTHING);
     // On a narrow terminal, long cells are wrapped.
@@ -18,7 +18,7 @@ pub(crate) fn plain_table(header: &[&str], right_from: usize) -> Table {
     table.set_header(header.iter().copied());
     for (index, column) in table.column_iter_mut().enumerate() {
         column.set_padding((0, 2));
-        if index >= right_from {
+        if index >= right_align_from {
             column.set_cell_alignment(CellAlignment::Right);
         }
     }
@@ -30,73 +30,73 @@ pub(crate) fn render(table: &Table) -> String {
 }
 
 /// Formats microseconds as milliseconds, with one decimal place and thousands separators: `1,062.9`.
-pub fn ms(us: u64) -> String {
+pub fn micros_as_ms(us: u64) -> String {
     let tenths = (us + 50) / 100;
-    format!("{}.{}", thousands(tenths / 10), tenths % 10)
+    format!("{}.{}", format_thousands(tenths / 10), tenths % 10)
 }
 
 /// Table with the times of a start. Unit of all columns: ms.
 pub fn timing_table(timing: &pb::Timing) -> String {
     let text = timing_text(timing, width());
-    let overhead = timing.overhead_us.map_or(String::new(), |us| format!(" · supervisor overhead {} ms", ms(us)));
-    format!("{text}\ntotal ready {} ms{overhead} · SHARE is the part of the total on the critical path", ms(timing.total_us))
+    let overhead = timing.overhead_us.map_or(String::new(), |us| format!(" · supervisor overhead {} ms", micros_as_ms(us)));
+    format!("{text}\ntotal ready {} ms{overhead} · SHARE is the part of the total on the critical path", micros_as_ms(timing.total_us))
 }
 
 /// Instances on the critical path in the order of their readiness, each with the time at which the one before it was ready. From that
 /// time until its own readiness, the start was waiting for this instance. Unit: µs.
 pub(crate) fn critical_path(timing: &pb::Timing) -> Vec<(u64, &pb::TimingRow)> {
-    let mut rows: Vec<&pb::TimingRow> = timing.rows.iter().filter(|r| r.critical).collect();
-    rows.sort_by_key(|r| r.ready_at_us);
+    let mut rows: Vec<&pb::TimingRow> = timing.rows.iter().filter(|row| row.critical).collect();
+    rows.sort_by_key(|row| row.ready_at_us);
     let mut previous_us = 0;
-    rows.into_iter().map(|r| (std::mem::replace(&mut previous_us, r.ready_at_us), r)).collect()
+    rows.into_iter().map(|row| (std::mem::replace(&mut previous_us, row.ready_at_us), row)).collect()
 }
 
 /// Share of an instance in the total. Both ends of its interval are rounded, not the length, so the shares add up to exactly 100 %.
-fn share(timing: &pb::Timing, name: &str) -> String {
+fn share_of_total(timing: &pb::Timing, name: &str) -> String {
     let permille = |us: u64| (us.saturating_mul(1000) + timing.total_us / 2) / timing.total_us.max(1);
-    let on_path = critical_path(timing).into_iter().find(|(_, r)| r.name == name);
-    let tenths = on_path.map_or(0, |(from_us, r)| permille(r.ready_at_us) - permille(from_us));
+    let on_path = critical_path(timing).into_iter().find(|(_, row)| row.name == name);
+    let tenths = on_path.map_or(0, |(from_us, row)| permille(row.ready_at_us) - permille(from_us));
     format!("{}.{}%", tenths / 10, tenths % 10)
 }
 
-const TIMING: [&str; 9] = ["COMPONENT", "WAIT", "FORK+EXEC", "INIT", "HANDSHAKE", "READY AT", "OWN", "SHARE", "CRITICAL"];
+const TIMING_COLUMNS: [&str; 9] = ["COMPONENT", "WAIT", "FORK+EXEC", "INIT", "HANDSHAKE", "READY AT", "OWN", "SHARE", "CRITICAL"];
 /// Columns that are left out on a narrow terminal, in this order.
-const TIMING_OPTIONAL: [&str; 4] = ["FORK+EXEC", "SHARE", "INIT", "HANDSHAKE"];
+const TIMING_OPTIONAL_COLUMNS: [&str; 4] = ["FORK+EXEC", "SHARE", "INIT", "HANDSHAKE"];
 
 fn timing_text(timing: &pb::Timing, width: Option<usize>) -> String {
-    let row = |r: &pb::TimingRow| {
-        let critical = if r.critical { "*" } else { "" };
-        let times = [r.wait_us, r.exec_us, r.init_us, r.handshake_us, r.ready_at_us, r.own_us].map(ms);
-        let cells = std::iter::once(r.name.clone()).chain(times).chain([share(timing, &r.name), critical.to_owned()]);
-        TIMING.into_iter().zip(cells).collect()
+    let to_cells = |row: &pb::TimingRow| {
+        let critical = if row.critical { "*" } else { "" };
+        let times = [row.wait_us, row.exec_us, row.init_us, row.handshake_us, row.ready_at_us, row.own_us].map(micros_as_ms);
+        let cells = std::iter::once(row.name.clone()).chain(times).chain([share_of_total(timing, &row.name), critical.to_owned()]);
+        TIMING_COLUMNS.into_iter().zip(cells).collect()
     };
-    let rows: Vec<Row> = timing.rows.iter().map(row).collect();
-    narrow(&rows, &TIMING, &TIMING_OPTIONAL, 1, width.unwrap_or(usize::MAX)).0.join("\n")
+    let rows: Vec<Row> = timing.rows.iter().map(to_cells).collect();
+    fit_columns(&rows, &TIMING_COLUMNS, &TIMING_OPTIONAL_COLUMNS, 1, width.unwrap_or(usize::MAX)).0.join("\n")
 }
 
 /// Cells of one line, by column title.
 pub(crate) type Row = BTreeMap<&'static str, String>;
 
 /// Lines of a table with as many of these columns as fit. `optional`: columns that can be left out, in this order. Cells are never wrapped.
-pub(crate) fn narrow(
+pub(crate) fn fit_columns(
     rows: &[Row],
     columns: &[&'static str],
     optional: &[&'static str],
-    right_from: usize,
+    right_align_from: usize,
     width: usize,
 ) -> (Vec<String>, Vec<&'static str>) {
-    let (mut shown, mut optional) = (columns.to_vec(), optional.iter());
+    let (mut visible, mut optional) = (columns.to_vec(), optional.iter());
     loop {
-        let mut table = plain_table(&shown, right_from);
+        let mut table = plain_table(&visible, right_align_from);
         table.set_content_arrangement(ContentArrangement::Disabled);
         for row in rows {
-            table.add_row(shown.iter().map(|title| row.get(title).map_or("", String::as_str)));
+            table.add_row(visible.iter().map(|title| row.get(title).map_or("", String::as_str)));
         }
         let lines: Vec<String> = render(&table).lines().map(str::to_owned).collect();
         let fits = lines.iter().all(|l| l.chars().count() <= width);
         match optional.next() {
-            Some(gone) if !fits => shown.retain(|title| title != gone),
-            _ => return (lines, shown),
+            Some(dropped) if !fits => visible.retain(|title| title != dropped),
+            _ => return (lines, visible),
         }
     }
 }
@@ -105,42 +105,42 @@ pub(crate) fn narrow(
 pub fn stop_table(end: &pb::OpEnd) -> String {
     let mut table = plain_table(&["COMPONENT", "OUTCOME", "TOOK MS"], 2);
     for row in &end.stops {
-        table.add_row(vec![row.name.clone(), row.outcome.clone(), ms(row.took_us)]);
+        table.add_row(vec![row.name.clone(), row.outcome.clone(), micros_as_ms(row.took_us)]);
     }
-    let count = |outcome: &str| end.stops.iter().filter(|r| r.outcome == outcome).count();
+    let count = |outcome: &str| end.stops.iter().filter(|row| row.outcome == outcome).count();
     let outcomes = format!("clean {} · forced {} · gone {}", count("clean"), count("forced"), count("gone"));
-    let left = match end.lost {
+    let unfinished = match end.lost {
         Some(lost) => format!(" · lost {lost} · retry entries {} · pending webhooks {}", end.retry_entries, end.pending_webhooks),
         // In a partial stop, there is no work to count.
         None if end.partial => String::new(),
         None => " · work under way was not counted".to_owned(),
     };
-    format!("{}\n{outcomes}{left}", render(&table))
+    format!("{}\n{outcomes}{unfinished}", render(&table))
 }
 
 /// Steps of a dry run.
 pub fn plan_table(plan: &pb::PlanReply) -> String {
     let mut table = plain_table(&["STEP", "T+ MS", "ACTION", "BECAUSE"], 4);
-    let time = |us: Option<u64>| us.map_or_else(|| "?".to_owned(), ms);
+    let format_time = |us: Option<u64>| us.map_or_else(|| "?".to_owned(), micros_as_ms);
     for (index, step) in plan.steps.iter().enumerate() {
-        table.add_row(vec![(index + 1).to_string(), time(step.at_us), step.action.clone(), step.because.clone()]);
+        table.add_row(vec![(index + 1).to_string(), format_time(step.at_us), step.action.clone(), step.because.clone()]);
     }
     if plan.total_us.is_some() && !plan.steps.is_empty() {
-        table.add_row(vec![String::new(), time(plan.total_us), "done".to_owned(), String::new()]);
+        table.add_row(vec![String::new(), format_time(plan.total_us), "done".to_owned(), String::new()]);
     }
     let steps = if plan.steps.is_empty() { String::new() } else { format!("{}\n", render(&table)) };
-    format!("{steps}{}{}", plan.summary, disconnects(plan).map(|text| format!("\n{text}")).unwrap_or_default())
+    format!("{steps}{}{}", plan.summary, disconnect_warning(plan).map(|text| format!("\n{text}")).unwrap_or_default())
 }
 
 /// Warning to show if an operation disconnects clients.
-pub fn disconnects(plan: &pb::PlanReply) -> Option<String> {
-    let why = plan.disconnects.as_ref().filter(|why| !why.is_empty())?;
-    Some(format!("clients will have to connect again: {why}"))
+pub fn disconnect_warning(plan: &pb::PlanReply) -> Option<String> {
+    let reason = plan.disconnects.as_ref().filter(|reason| !reason.is_empty())?;
+    Some(format!("clients will have to connect again: {reason}"))
 }
 
 /// All details about the end of an operation, except its message.
 #[must_use]
-pub fn end_text(end: &pb::OpEnd) -> String {
+pub fn op_end_details(end: &pb::OpEnd) -> String {
     let mut parts = Vec::new();
     if !end.log_tail.is_empty() {
         parts.push(format!(
@@ -162,8 +162,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_thousands() {
-        assert_eq!([ms(0), ms(949), ms(950), ms(1_062_900), ms(12_345_678_900)], ["0.0", "0.9", "1.0", "1,062.9", "12,345,678.9"]);
+    fn formats_ms_with_thousands_separators() {
+        assert_eq!(
+            [micros_as_ms(0), micros_as_ms(949), micros_as_ms(950), micros_as_ms(1_062_900), micros_as_ms(12_345_678_900)],
+            ["0.0", "0.9", "1.0", "1,062.9", "12,345,678.9"]
+        );
     }
 
     #[test]
@@ -188,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_narrow_timing_table_loses_columns_and_breaks_no_number() {
+    fn narrow_timing_table_drops_columns_without_wrapping() {
         let row = pb::TimingRow { name: "worker.channel@0".into(), own_us: 1_234_567, ..Default::default() };
         let timing = pb::Timing { rows: vec![row], total_us: 2_000_000, sum_us: 0, overhead_us: None };
         let titles = |width| timing_text(&timing, width).lines().next().unwrap_or_default().to_owned();
@@ -198,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn stop_table_counts() {
+    fn stop_table_counts_outcomes() {
         let stop = |name: &str, outcome: &str| pb::StopRow { name: name.into(), outcome: outcome.into(), took_us: 1000 };
         let end =
             pb::OpEnd { stops: vec![stop("a", "clean"), stop("b", "forced"), stop("c", "clean")], lost: Some(3), ..Default::default() };

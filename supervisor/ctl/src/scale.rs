@@ -4,8 +4,8 @@ use std::str::FromStr;
 
 use wk_proto::supervisor::v1 as pb;
 
+use crate::client::Client;
 use crate::failure::Failure;
-use crate::patient::Client;
 
 /// `POOL=N`, `POOL=+N` or `POOL=-N`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,7 +33,7 @@ impl Resize {
     }
 
     /// New size of a pool of this supervisor.
-    pub(crate) async fn size(&self, client: &mut Client) -> Result<u32, Failure> {
+    pub(crate) async fn target_size(&self, client: &mut Client) -> Result<u32, Failure> {
         if !self.is_relative {
             return Ok(self.applied_to(0));
         }
@@ -59,14 +59,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sign_makes_the_number_relative() {
-        let of_four = |number: &str| format!("worker.push={number}").parse::<Resize>().ok().map(|resize| resize.applied_to(4));
-        assert_eq!(["1", "+1", "-1", "+0", "-9"].map(of_four), [1, 5, 3, 4, 0].map(Some));
-        assert_eq!(["", "+", "++1", "+-1", " 1", "1.5", "+99999999999"].map(of_four), [None; 7]);
+    fn signed_number_is_relative() {
+        let apply_to_four = |number: &str| format!("worker.push={number}").parse::<Resize>().ok().map(|resize| resize.applied_to(4));
+        assert_eq!(["1", "+1", "-1", "+0", "-9"].map(apply_to_four), [1, 5, 3, 4, 0].map(Some));
+        assert_eq!(["", "+", "++1", "+-1", " 1", "1.5", "+99999999999"].map(apply_to_four), [None; 7]);
     }
 
     #[test]
-    fn the_last_request_is_the_base_of_a_relative_change() {
+    fn relative_change_starts_from_last_requested_size() {
         let settings = [pb::Setting { key: "workers.push".into(), value: "2".into(), ..Default::default() }];
         let mut snapshot = pb::Snapshot::default();
         assert_eq!(requested_size("worker.push", &snapshot, &settings), Some(2));

@@ -11,18 +11,18 @@ pub(crate) fn height() -> Option<usize> {
     rustix::termios::tcgetwinsize(io::stdout()).ok().map(|size| usize::from(size.ws_row)).filter(|h| *h > 0)
 }
 
-/// Joins parts with `gap` into lines of at most `width` columns. All lines but the first begin with `indent`. Parts are never cut.
-pub(crate) fn fill(parts: &[String], gap: &str, indent: &str, width: Option<usize>) -> String {
+/// Joins parts with `separator` into lines of at most `width` columns. All lines but the first begin with `indent`. Parts are never cut.
+pub(crate) fn wrap_parts(parts: &[String], separator: &str, indent: &str, width: Option<usize>) -> String {
     let (mut text, mut column) = (String::new(), 0);
     for (index, part) in parts.iter().enumerate() {
-        let columns = visible(part);
-        if index > 0 && width.is_some_and(|w| column + gap.len() + columns > w) {
+        let columns = visible_width(part);
+        if index > 0 && width.is_some_and(|w| column + separator.len() + columns > w) {
             text.push('\n');
             text.push_str(indent);
             column = indent.len();
         } else if index > 0 {
-            text.push_str(gap);
-            column += gap.len();
+            text.push_str(separator);
+            column += separator.len();
         }
         text.push_str(part);
         column += columns;
@@ -31,31 +31,31 @@ pub(crate) fn fill(parts: &[String], gap: &str, indent: &str, width: Option<usiz
 }
 
 /// Columns that a text takes, without escape sequences for colours.
-fn visible(text: &str) -> usize {
-    cells(text).filter(|(_, shown)| *shown).count()
+fn visible_width(text: &str) -> usize {
+    chars_with_visibility(text).filter(|(_, is_visible)| *is_visible).count()
 }
 
 /// Characters, each with whether it takes a column. Those of escape sequences (`ESC [ … letter`) do not.
-fn cells(text: &str) -> impl Iterator<Item = (char, bool)> + '_ {
-    let mut escape = false;
+fn chars_with_visibility(text: &str) -> impl Iterator<Item = (char, bool)> + '_ {
+    let mut in_escape = false;
     text.chars().map(move |c| {
-        let shown = !escape && c != '\x1b';
-        escape = c == '\x1b' || (escape && !c.is_ascii_alphabetic());
-        (c, shown)
+        let is_visible = !in_escape && c != '\x1b';
+        in_escape = c == '\x1b' || (in_escape && !c.is_ascii_alphabetic());
+        (c, is_visible)
     })
 }
 
 /// Cuts a line to `width` columns. Escape sequences are kept, so that colours are still reset.
-pub(crate) fn fit(line: &str, width: usize) -> String {
-    if visible(line) <= width {
+pub(crate) fn truncate(line: &str, width: usize) -> String {
+    if visible_width(line) <= width {
         return line.to_owned();
     }
     let (mut text, mut column) = (String::new(), 0);
-    for (c, shown) in cells(line) {
+    for (c, is_visible) in chars_with_visibility(line) {
         // Keep escape sequences after the cut, because they end colours.
-        if !shown || column + 1 < width {
+        if !is_visible || column + 1 < width {
             text.push(c);
-            column += usize::from(shown);
+            column += usize::from(is_visible);
         }
     }
     text.push('…');
@@ -67,17 +67,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_cut_by_what_is_seen_of_them() {
-        assert_eq!(fit("abcdef", 6), "abcdef");
-        assert_eq!(fit("abcdef", 4), "abc…");
-        assert_eq!(fit("\x1b[32mabcdef\x1b[0m", 4), "\x1b[32mabc\x1b[0m…");
-        assert_eq!(fit("\x1b[32mab\x1b[0m", 2), "\x1b[32mab\x1b[0m");
+    fn truncate_ignores_escape_sequences() {
+        assert_eq!(truncate("abcdef", 6), "abcdef");
+        assert_eq!(truncate("abcdef", 4), "abc…");
+        assert_eq!(truncate("\x1b[32mabcdef\x1b[0m", 4), "\x1b[32mabc\x1b[0m…");
+        assert_eq!(truncate("\x1b[32mab\x1b[0m", 2), "\x1b[32mab\x1b[0m");
     }
 
     #[test]
-    fn parts_are_filled_into_lines() {
+    fn wrap_parts_breaks_at_width() {
         let parts = ["\x1b[1mabc\x1b[0m", "def", "ghi"].map(str::to_owned);
-        assert_eq!(fill(&parts, "  ", " ", None), "\x1b[1mabc\x1b[0m  def  ghi");
-        assert_eq!(fill(&parts, "  ", " ", Some(8)), "\x1b[1mabc\x1b[0m  def\n ghi");
+        assert_eq!(wrap_parts(&parts, "  ", " ", None), "\x1b[1mabc\x1b[0m  def  ghi");
+        assert_eq!(wrap_parts(&parts, "  ", " ", Some(8)), "\x1b[1mabc\x1b[0m  def\n ghi");
     }
 }

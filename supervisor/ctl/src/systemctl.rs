@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use wk_types::Exit;
 
-use crate::cli::Waiting;
+use crate::cli::OpOptions;
 use crate::failure::Failure;
 
 /// Exit status of systemctl for a missing permission. Source: systemctl(1).
-const NOT_PERMITTED: i32 = 4;
+const EXIT_NOT_PERMITTED: i32 = 4;
 
 /// Runs a program in its own process group, so that only `wkctl` receives Ctrl-C.
-pub(crate) fn ask(program: &str, args: &[&str]) -> Result<String, Failure> {
-    let output = Command::new(program).args(args).stdin(Stdio::null()).process_group(0).output().map_err(|e| missing(program, &e))?;
+pub(crate) fn capture_output(program: &str, args: &[&str]) -> Result<String, Failure> {
+    let output = Command::new(program).args(args).stdin(Stdio::null()).process_group(0).output().map_err(|e| spawn_failure(program, &e))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
@@ -24,32 +24,33 @@ pub(crate) fn ask(program: &str, args: &[&str]) -> Result<String, Failure> {
 
 /// Value of a property of a unit.
 pub(crate) fn property(unit: &str, name: &str) -> Result<String, Failure> {
-    ask("systemctl", &["show", "--value", "--property", name, unit]).map(|value| value.trim().to_owned())
+    capture_output("systemctl", &["show", "--value", "--property", name, unit]).map(|value| value.trim().to_owned())
 }
 
-/// Runs systemctl with its output visible to the operator. With `--dry-run`, only prints the command. `logs`: command that shows the reason
+/// Runs systemctl with its output visible to the operator. With `--dry-run`, only prints the command. `logs_command`: command that shows the reason
 /// of a failure.
-pub(crate) async fn run(args: &[&str], waiting: &Waiting, logs: &str) -> Result<(), Failure> {
-    let line = format!("systemctl {}", args.join(" "));
-    if waiting.dry_run {
-        return Ok(writeln!(io::stdout(), "{line}")?);
+pub(crate) async fn run(args: &[&str], op_options: &OpOptions, logs_command: &str) -> Result<(), Failure> {
+    let command_line = format!("systemctl {}", args.join(" "));
+    if op_options.dry_run {
+        return Ok(writeln!(io::stdout(), "{command_line}")?);
     }
     let mut command = tokio::process::Command::new("systemctl");
     // The job of systemd continues when systemctl is killed.
-    let ended = command.args(args).stdin(Stdio::null()).kill_on_drop(true).status();
-    let within = waiting.timeout.unwrap_or(Duration::MAX);
-    let late = |_| Failure::new(Exit::TimedOut, format!("{line} is not done after {}; it goes on", humantime::format_duration(within)));
-    let ended = tokio::time::timeout(within, ended).await.map_err(late)?.map_err(|e| missing("systemctl", &e))?;
-    match ended.code() {
+    let status = command.args(args).stdin(Stdio::null()).kill_on_drop(true).status();
+    let timeout = op_options.timeout.unwrap_or(Duration::MAX);
+    let timeout_failure =
+        |_| Failure::new(Exit::TimedOut, format!("{command_line} is not done after {}; it goes on", humantime::format_duration(timeout)));
+    let status = tokio::time::timeout(timeout, status).await.map_err(timeout_failure)?.map_err(|e| spawn_failure("systemctl", &e))?;
+    match status.code() {
         Some(0) => Ok(()),
-        Some(NOT_PERMITTED) => Err(Failure::new(
+        Some(EXIT_NOT_PERMITTED) => Err(Failure::new(
             Exit::Denied,
             "systemd refused: not permitted; call wkctl as root, or let polkit allow org.freedesktop.systemd1.manage-units",
         )),
-        _ => Err(Failure::new(Exit::Incomplete, format!("{line} ended with {ended}; `{logs}` says more"))),
+        _ => Err(Failure::new(Exit::Incomplete, format!("{command_line} ended with {status}; `{logs_command}` says more"))),
     }
 }
 
-pub(crate) fn missing(program: &str, error: &io::Error) -> Failure {
+pub(crate) fn spawn_failure(program: &str, error: &io::Error) -> Failure {
     Failure::new(Exit::Bug, format!("{program}: {error}"))
 }

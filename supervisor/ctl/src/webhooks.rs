@@ -1,14 +1,14 @@
 //! `wkctl webhooks` and `wkctl webhook`: shows endpoints, waiting messages and *dead letters* (events whose delivery was given up). The
 //! data comes from the api.
 
-mod show;
+mod display;
 
 use std::io::{self, Write};
 use std::path::Path;
 use std::time::Duration;
 
 use tonic::transport::Channel;
-use tonic::{Code as Grpc, Response, Status};
+use tonic::{Code as GrpcCode, Response, Status};
 use wk_config::Env;
 use wk_proto::api::v1 as pb;
 use wk_proto::api::v1::webhooks_client::WebhooksClient;
@@ -21,86 +21,87 @@ use wk_types::{Daemon, Exit};
 use crate::cli::{Output, WebhookCommand};
 use crate::failure::Failure;
 use crate::paint::Paint;
-use crate::{daemon, json};
-pub(crate) use show::printable;
+use crate::{daemon_client, json};
+pub(crate) use display::sanitize;
 
-/// Timeout for one answer. A request to a backend that hangs ends after 30 s.
-const ANSWER_WITHIN: Duration = Duration::from_secs(45);
-/// Dead letters in one answer.
-const DEAD_PAGE: u32 = 200;
+/// Timeout for one response. A request to a backend that hangs ends after 30 s.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(45);
+const DEAD_LETTER_PAGE_SIZE: u32 = 200;
 
-pub(crate) type Api = WebhooksClient<Channel>;
+pub(crate) type ApiClient = WebhooksClient<Channel>;
 
-pub(crate) async fn api(runtime: Option<&Path>, node: Option<u16>, env: &Env) -> Result<Api, Failure> {
-    let channel = daemon::dial(Daemon::Api, runtime, node, env).await?;
+pub(crate) async fn connect(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Result<ApiClient, Failure> {
+    let channel = daemon_client::dial(Daemon::Api, runtime_dir, node, env).await?;
     Ok(WebhooksClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
 /// Connects to the plugin host. It has the same service for plugins that receive stored messages.
-pub(crate) async fn of_plugins(runtime: Option<&Path>, node: Option<u16>, env: &Env) -> Result<Api, Failure> {
-    let channel = daemon::dial(Daemon::PluginHost, runtime, node, env).await?;
+pub(crate) async fn connect_plugin_host(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Result<ApiClient, Failure> {
+    let channel = daemon_client::dial(Daemon::PluginHost, runtime_dir, node, env).await?;
     Ok(WebhooksClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
 /// Names and states, for completion. Empty if the api does not answer.
-pub(crate) async fn names(runtime: Option<&Path>, node: Option<u16>, env: &Env) -> Vec<(String, String)> {
-    let Ok(mut api) = api(runtime, node, env).await else { return Vec::new() };
+pub(crate) async fn completion_names(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Vec<(String, String)> {
+    let Ok(mut api) = connect(runtime_dir, node, env).await else { return Vec::new() };
     let endpoints = api.list(pb::ListRequest {}).await.map(|reply| reply.into_inner().endpoints).unwrap_or_default();
-    endpoints.into_iter().map(|endpoint| (endpoint.name.clone(), show::state(&endpoint, now_ms()))).collect()
+    endpoints.into_iter().map(|endpoint| (endpoint.name.clone(), display::state_with_duration(&endpoint, now_ms()))).collect()
 }
 
 /// `wkctl webhooks`.
-pub(crate) async fn list(mut api: Api, output: Output, paint: Paint) -> Result<Exit, Failure> {
-    let endpoints = answer(api.list(pb::ListRequest {})).await?.endpoints;
-    let value = endpoints.iter().map(show::endpoint).collect();
+pub(crate) async fn list(mut api: ApiClient, output: Output, paint: Paint) -> Result<Exit, Failure> {
+    let endpoints = await_response(api.list(pb::ListRequest {})).await?.endpoints;
+    let value = endpoints.iter().map(display::endpoint_json).collect();
     let names = endpoints.iter().map(|endpoint| endpoint.name.as_str()).collect();
-    json::print(output, &value, names, || show::table(&endpoints, now_ms(), paint))
+    json::print(output, &value, names, || display::render_table(&endpoints, now_ms(), paint))
 }
 
 /// `wkctl webhook …`, and the commands of `wkctl plugin …` about stored messages.
-pub(crate) async fn run(mut api: Api, command: &WebhookCommand, output: Output) -> Result<Exit, Failure> {
+pub(crate) async fn run(mut api: ApiClient, command: &WebhookCommand, output: Output) -> Result<Exit, Failure> {
     match command {
         WebhookCommand::Test { webhook } => {
-            let reply = answer(api.test(pb::TestRequest { name: webhook.clone() })).await?;
-            tested(webhook, &reply, output)
+            let reply = await_response(api.test(pb::TestRequest { name: webhook.clone() })).await?;
+            print_test_result(webhook, &reply, output)
         }
-        WebhookCommand::Dead { webhook, forget: false } => dead(api, webhook, output).await,
+        WebhookCommand::Dead { webhook, forget: false } => print_dead_letters(api, webhook, output).await,
         WebhookCommand::Dead { webhook, forget: true } => {
-            let letters = answer(api.forget_dead(pb::ForgetDeadRequest { name: webhook.clone(), upto: None })).await?.letters;
-            finish(
+            let deleted = await_response(api.forget_dead(pb::ForgetDeadRequest { name: webhook.clone(), upto: None })).await?.letters;
+            print_result(
                 output,
-                &serde_json::json!({ "forgotten": letters }),
-                &format!("{letters} dead letters of {webhook} are forgotten"),
+                &serde_json::json!({ "forgotten": deleted }),
+                &format!("{deleted} dead letters of {webhook} are forgotten"),
                 true,
             )
         }
-        WebhookCommand::RetryDead { webhook } => retry_dead(api, webhook, output).await,
+        WebhookCommand::RetryDead { webhook } => retry_dead_letters(api, webhook, output).await,
         WebhookCommand::Skip { webhook } => {
-            let reply = answer(api.skip(pb::SkipRequest { name: webhook.clone() })).await?;
+            let reply = await_response(api.skip(pb::SkipRequest { name: webhook.clone() })).await?;
             let value = serde_json::json!({ "passed_over": reply.waiting, "oldest_ms": reply.oldest_ms });
-            finish(output, &value, &show::skipped(webhook, &reply, now_ms()), true)
+            print_result(output, &value, &display::format_skip_result(webhook, &reply, now_ms()), true)
         }
         WebhookCommand::Replay { webhook, from } => {
             let from_ms = from.unwrap_or(0);
-            let reply = answer(api.replay(pb::ReplayRequest { name: webhook.clone(), from_ms })).await?;
+            let reply = await_response(api.replay(pb::ReplayRequest { name: webhook.clone(), from_ms })).await?;
             let value = serde_json::json!({ "from_ms": reply.from_ms });
-            finish(output, &value, &show::replayed(webhook, from_ms, &reply), true)
+            print_result(output, &value, &display::format_replay_result(webhook, from_ms, &reply), true)
         }
     }
 }
 
 /// Prints all dead letters, oldest first. For programs, prints one object a line.
-async fn dead(mut api: Api, webhook: &str, output: Output) -> Result<Exit, Failure> {
+async fn print_dead_letters(mut api: ApiClient, webhook: &str, output: Output) -> Result<Exit, Failure> {
     let (mut after, mut rows) = (None, Vec::new());
     loop {
-        let request = cluster::DeadRequest { endpoint: webhook.to_owned(), after: after.take(), limit: DEAD_PAGE };
-        let page = answer(api.dead(request)).await?;
-        after = page.letters.last().and_then(|letter| letter.key.clone());
-        for letter in &page.letters {
+        let request = cluster::DeadRequest { endpoint: webhook.to_owned(), after: after.take(), limit: DEAD_LETTER_PAGE_SIZE };
+        let page = await_response(api.dead(request)).await?;
+        after = page.letters.last().and_then(|dead_letter| dead_letter.key.clone());
+        for dead_letter in &page.letters {
             match output {
-                Output::Json | Output::Yaml => writeln!(io::stdout(), "{}", json::of_stream(&show::letter(letter), output))?,
-                Output::Name => writeln!(io::stdout(), "{}", show::number(letter))?,
-                Output::Table => rows.push(show::letter_row(letter)),
+                Output::Json | Output::Yaml => {
+                    writeln!(io::stdout(), "{}", json::stream_item(&display::dead_letter_json(dead_letter), output))?
+                }
+                Output::Name => writeln!(io::stdout(), "{}", display::dead_letter_number(dead_letter))?,
+                Output::Table => rows.push(display::dead_letter_row(dead_letter)),
             }
         }
         if !page.more || after.is_none() {
@@ -108,69 +109,70 @@ async fn dead(mut api: Api, webhook: &str, output: Output) -> Result<Exit, Failu
         }
     }
     if output == Output::Table {
-        writeln!(io::stdout(), "{}", show::letters(webhook, rows))?;
+        writeln!(io::stdout(), "{}", display::dead_letter_table(webhook, rows))?;
     }
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
 /// Sends all pages of dead letters once, or stops when the endpoint is down.
-async fn retry_dead(mut api: Api, webhook: &str, output: Output) -> Result<Exit, Failure> {
-    let mut sum = pb::RetryDeadReply::default();
+async fn retry_dead_letters(mut api: ApiClient, webhook: &str, output: Output) -> Result<Exit, Failure> {
+    let mut total = pb::RetryDeadReply::default();
     loop {
-        let request = pb::RetryDeadRequest { name: webhook.to_owned(), after: sum.next.take() };
-        let reply = answer(api.retry_dead(request)).await?;
-        sum = pb::RetryDeadReply {
-            taken: sum.taken + reply.taken,
-            refused: sum.refused + reply.refused,
-            gone: sum.gone + reply.gone,
-            error: if reply.error.is_empty() { sum.error } else { reply.error },
+        let request = pb::RetryDeadRequest { name: webhook.to_owned(), after: total.next.take() };
+        let reply = await_response(api.retry_dead(request)).await?;
+        total = pb::RetryDeadReply {
+            taken: total.taken + reply.taken,
+            refused: total.refused + reply.refused,
+            gone: total.gone + reply.gone,
+            error: if reply.error.is_empty() { total.error } else { reply.error },
             ..reply
         };
-        if sum.next.is_none() {
+        if total.next.is_none() {
             break;
         }
     }
-    let value = serde_json::json!({ "taken": sum.taken, "refused": sum.refused, "gone": sum.gone, "down": sum.down, "error": sum.error });
-    finish(output, &value, &show::retried(webhook, &sum), sum.refused == 0 && !sum.down)
+    let value =
+        serde_json::json!({ "taken": total.taken, "refused": total.refused, "gone": total.gone, "down": total.down, "error": total.error });
+    print_result(output, &value, &display::format_retry_result(webhook, &total), total.refused == 0 && !total.down)
 }
 
 /// Prints the result of a test.
-pub(crate) fn tested(name: &str, reply: &pb::TestReply, output: Output) -> Result<Exit, Failure> {
+pub(crate) fn print_test_result(name: &str, reply: &pb::TestReply, output: Output) -> Result<Exit, Failure> {
     let value = serde_json::json!({ "taken": reply.taken, "error": reply.error, "took_ms": reply.took_ms });
-    finish(output, &value, &show::tested(name, reply), reply.taken)
+    print_result(output, &value, &display::format_test_result(name, reply), reply.taken)
 }
 
-/// Prints the result. `done` is false if a backend did not accept something, and then the command fails.
-fn finish(output: Output, value: &serde_json::Value, text: &str, done: bool) -> Result<Exit, Failure> {
+/// Prints the result. `succeeded` is false if a backend did not accept something, and then the command fails.
+fn print_result(output: Output, value: &serde_json::Value, text: &str, succeeded: bool) -> Result<Exit, Failure> {
     match output {
-        Output::Table if !done => return Err(Failure::new(Exit::Incomplete, text)),
+        Output::Table if !succeeded => return Err(Failure::new(Exit::Incomplete, text)),
         Output::Name => {}
-        _ => writeln!(io::stdout(), "{}", json::line(output, value, text, ""))?,
+        _ => writeln!(io::stdout(), "{}", json::render_line(output, value, text, ""))?,
     }
-    Ok(if done { Exit::Done } else { Exit::Incomplete })
+    Ok(if succeeded { Exit::Success } else { Exit::Incomplete })
 }
 
-/// Waits for the answer to one call.
-pub(crate) async fn answer<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Failure> {
-    match tokio::time::timeout(ANSWER_WITHIN, call).await {
-        Ok(answer) => answer.map(Response::into_inner).map_err(|status| failure(&status)),
-        Err(_) => Err(Failure::new(Exit::Unreachable, format!("the api does not answer within {} s", ANSWER_WITHIN.as_secs()))),
+/// Waits for the response to one call.
+pub(crate) async fn await_response<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Failure> {
+    match tokio::time::timeout(RESPONSE_TIMEOUT, call).await {
+        Ok(answer) => answer.map(Response::into_inner).map_err(|status| status_failure(&status)),
+        Err(_) => Err(Failure::new(Exit::Unreachable, format!("the api does not answer within {} s", RESPONSE_TIMEOUT.as_secs()))),
     }
 }
 
-fn failure(status: &Status) -> Failure {
+fn status_failure(status: &Status) -> Failure {
     let message = status.message();
     match (status.code(), code_of(status)) {
-        (Grpc::NotFound, _) => Failure::new(Exit::Unknown, message),
-        (Grpc::InvalidArgument | Grpc::FailedPrecondition, None) => Failure::new(Exit::Usage, message),
-        (Grpc::Unimplemented, _) => Failure::new(
+        (GrpcCode::NotFound, _) => Failure::new(Exit::NotFound, message),
+        (GrpcCode::InvalidArgument | GrpcCode::FailedPrecondition, None) => Failure::new(Exit::Usage, message),
+        (GrpcCode::Unimplemented, _) => Failure::new(
             Exit::Bug,
             "the daemon that runs is older than this wkctl and does not know the command: `wkctl roll api plugin-host`",
         ),
         (_, Some(Code::NotReady | Code::Overloaded | Code::NoLeader)) => {
             Failure::new(Exit::Temporary, format!("{message}; try again later"))
         }
-        (Grpc::Unavailable | Grpc::Cancelled | Grpc::Unknown, _) => {
+        (GrpcCode::Unavailable | GrpcCode::Cancelled | GrpcCode::Unknown, _) => {
             Failure::new(Exit::Unreachable, format!("the api does not answer ({message}): look at `wkctl why api`"))
         }
         _ => Failure::new(Exit::Bug, format!("the api answered: {message}")),

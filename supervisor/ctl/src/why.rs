@@ -8,85 +8,94 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::Exit;
 
 use crate::cli::Output;
+use crate::client::Client;
 use crate::failure::Failure;
+use crate::humanize::format_duration;
 use crate::json;
 use crate::paint::Paint;
-use crate::patient::Client;
-use crate::text::age;
 
 pub(crate) async fn run(mut client: Client, name: Option<String>, output: Output, paint: Paint) -> Result<Exit, Failure> {
     let name = match name {
         Some(name) => name,
-        None => match at_fault(client.status(pb::StatusRequest::default()).await?.into_inner()) {
+        None => match find_culprit(client.status(pb::StatusRequest::default()).await?.into_inner()) {
             Some(name) => name,
-            None => return json::done(output, "all processes are ready; `wkctl status` shows more about the node"),
+            None => return json::print_success(output, "all processes are ready; `wkctl status` shows more about the node"),
         },
     };
     let reply = client.why(pb::WhyRequest { name }).await?.into_inner();
     if reply.code != 0 {
-        return Err(Failure::told(reply.code, reply.message));
+        return Err(Failure::with_code(reply.code, reply.message));
     }
-    let value = json::with(&reply, json!({ "instance": reply.instance.as_ref().map(json::instance) }));
-    json::print(output, &value, reply.chain.iter().map(|l| l.name.as_str()).collect(), || text(&reply, paint))
+    let value = json::merge(&reply, json!({ "instance": reply.instance.as_ref().map(json::instance_json) }));
+    json::print(output, &value, reply.chain.iter().map(|l| l.name.as_str()).collect(), || render_explanation(&reply, paint))
 }
 
 /// Finds an instance that should run but is not ready. Prefers one that is not just waiting for another.
-fn at_fault(snapshot: pb::Snapshot) -> Option<String> {
-    let missing = snapshot.instances.into_iter().filter(|instance| instance.wanted && instance.state() != State::Ready);
-    missing.min_by_key(|instance| instance.state() == State::Waiting).map(|instance| instance.name)
+fn find_culprit(snapshot: pb::Snapshot) -> Option<String> {
+    let not_ready = snapshot.instances.into_iter().filter(|instance| instance.wanted && instance.state() != State::Ready);
+    not_ready.min_by_key(|instance| instance.state() == State::Waiting).map(|instance| instance.name)
 }
 
-fn text(reply: &pb::WhyReply, paint: Paint) -> String {
+fn render_explanation(reply: &pb::WhyReply, paint: Paint) -> String {
     let mut text = String::new();
     let instance = reply.instance.clone().unwrap_or_default();
     // Writing to a string cannot fail.
-    let mut add = |line: String| writeln!(text, "{line}").unwrap_or_default();
+    let mut push_line = |line: String| writeln!(text, "{line}").unwrap_or_default();
     for (depth, link) in reply.chain.iter().enumerate() {
         let arrow = if depth == 0 { String::new() } else { format!("{}└─ ", "   ".repeat(depth - 1)) };
-        let why = match (depth, link.why.is_empty()) {
-            (0, _) => crate::table::reason(&instance),
+        let reason = match (depth, link.why.is_empty()) {
+            (0, _) => crate::status_table::reason(&instance),
             (_, true) => String::new(),
             _ => link.why.clone(),
         };
-        let sep = if why.is_empty() { "" } else { ": " };
-        add(format!("{arrow}{} {}{sep}{why}", paint.strong(&link.name), paint.state(&link.state, &link.state)));
+        let sep = if reason.is_empty() { "" } else { ": " };
+        push_line(format!("{arrow}{} {}{sep}{reason}", paint.bold(&link.name), paint.for_state(&link.state, &link.state)));
     }
-    add(String::new());
+    push_line(String::new());
     if instance.pid != 0 {
-        add(format!("process       pid {}, generation {}, up {}", instance.pid, instance.generation, age(instance.up_ms)));
+        push_line(format!(
+            "process       pid {}, generation {}, up {}",
+            instance.pid,
+            instance.generation,
+            format_duration(instance.up_ms)
+        ));
     } else {
-        add(format!("process       none, last generation {}", instance.generation));
+        push_line(format!("process       none, last generation {}", instance.generation));
     }
     match &reply.last_exit {
-        Some(exit) => {
-            add(format!("last end      {}; generation {}, after {}, {} ago", exit.text, exit.generation, age(exit.up_ms), age(exit.ago_ms)))
-        }
-        None => add("last end      none yet".into()),
+        Some(exit) => push_line(format!(
+            "last end      {}; generation {}, after {}, {} ago",
+            exit.text,
+            exit.generation,
+            format_duration(exit.up_ms),
+            format_duration(exit.ago_ms)
+        )),
+        None => push_line("last end      none yet".into()),
     }
-    let flag = if instance.crash_loop { "; crash loop" } else { "" };
-    add(format!("restarts      {}, the pause is at step {}{flag}", instance.restarts, reply.crashes));
-    let pauses: Vec<String> = reply.backoff_ms.iter().map(|ms| age_exact(*ms)).collect();
-    add(format!("next pauses   {} …{}", pauses.join(", "), reply_policy(reply)));
+    let crash_loop_note = if instance.crash_loop { "; crash loop" } else { "" };
+    push_line(format!("restarts      {}, the pause is at step {}{crash_loop_note}", instance.restarts, reply.crashes));
+    let delays: Vec<String> = reply.backoff_ms.iter().map(|ms| format_delay(*ms)).collect();
+    push_line(format!("next pauses   {} …{}", delays.join(", "), format_backoff_policy(reply)));
     match reply.next_attempt_ms {
-        Some(ms) => add(format!("next attempt  in {}", age_exact(ms))),
-        None => add("next attempt  none is due".into()),
+        Some(ms) => push_line(format!("next attempt  in {}", format_delay(ms))),
+        None => push_line("next attempt  none is due".into()),
     }
     if !reply.log_tail.is_empty() {
-        add(format!("\nlast log lines of {}:", instance.name));
+        push_line(format!("\nlast log lines of {}:", instance.name));
         for line in &reply.log_tail {
-            add(format!("  | {line}"));
+            push_line(format!("  | {line}"));
         }
     }
     text.trim_end().to_owned()
 }
 
-/// Jitter of the pauses, and when crashes are forgotten. Empty if the supervisor does not report them.
-fn reply_policy(reply: &pb::WhyReply) -> String {
+/// Jitter of the backoff, and when crashes are forgotten. Empty if the supervisor does not report them.
+fn format_backoff_policy(reply: &pb::WhyReply) -> String {
     let (Some(jitter), Some(reset)) = (reply.backoff_jitter, reply.backoff_reset_ms) else { return String::new() };
-    format!(" (±{} %, forgotten after {} of ready)", (jitter * 1000.0).round() / 10.0, age_exact(reset))
+    format!(" (±{} %, forgotten after {} of ready)", (jitter * 1000.0).round() / 10.0, format_delay(reset))
 }
 
-fn age_exact(ms: u64) -> String {
+fn format_delay(ms: u64) -> String {
     if (1..100).contains(&ms) {
         return format!("{ms} ms");
     }
@@ -98,24 +107,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_a_name_it_explains_what_keeps_the_node_from_being_ready() {
+    fn default_instance_is_the_root_cause() {
         let instance = |name: &str, state: State, wanted| pb::InstanceStatus {
             name: name.into(),
             state: state.into(),
             wanted,
             ..pb::InstanceStatus::default()
         };
-        let of = |instances: &[pb::InstanceStatus]| at_fault(pb::Snapshot { instances: instances.to_vec(), ..pb::Snapshot::default() });
-        let (ready, waits) = (instance("cluster@0", State::Ready, true), instance("api@0", State::Waiting, true));
-        let (off, crashed) = (instance("plugin-host@0", State::Down, false), instance("gateway@0", State::Backoff, true));
-        assert_eq!(of(&[ready.clone(), waits.clone(), off.clone(), crashed]).as_deref(), Some("gateway@0"));
-        assert_eq!(of(&[ready.clone(), waits]).as_deref(), Some("api@0"));
-        assert_eq!(of(&[ready, off]), None);
+        let culprit_of =
+            |instances: &[pb::InstanceStatus]| find_culprit(pb::Snapshot { instances: instances.to_vec(), ..pb::Snapshot::default() });
+        let (ready, waiting) = (instance("cluster@0", State::Ready, true), instance("api@0", State::Waiting, true));
+        let (stopped, crashed) = (instance("plugin-host@0", State::Down, false), instance("gateway@0", State::Backoff, true));
+        assert_eq!(culprit_of(&[ready.clone(), waiting.clone(), stopped.clone(), crashed]).as_deref(), Some("gateway@0"));
+        assert_eq!(culprit_of(&[ready.clone(), waiting]).as_deref(), Some("api@0"));
+        assert_eq!(culprit_of(&[ready, stopped]), None);
     }
 
     #[test]
-    fn tells_the_whole_story() {
-        let link = |name: &str, state: &str, why: &str| pb::WhyLink { name: name.into(), state: state.into(), why: why.into() };
+    fn shows_chain_last_exit_backoff_and_log() {
+        let link = |name: &str, state: &str, reason: &str| pb::WhyLink { name: name.into(), state: state.into(), why: reason.into() };
         let reply = pb::WhyReply {
             instance: Some(pb::InstanceStatus {
                 name: "api@0".into(),
@@ -140,15 +150,15 @@ mod tests {
             backoff_reset_ms: Some(90_000),
             ..Default::default()
         };
-        let text = text(&reply, Paint { on: false });
-        let parts = [
+        let text = render_explanation(&reply, Paint { enabled: false });
+        let expected_parts = [
             "api@0 waiting: waits for gateway@0\n└─ gateway@0 backoff: exit 1; next try in 3.0 s",
             "last end      exit 1; generation 2, after 400ms, 12s ago",
             "next pauses   0.4 s, 0.8 s, 1.6 s … (±12.5 %, forgotten after 90 s of ready)",
             "next attempt  in 3.1 s",
             "  | boom",
         ];
-        for part in parts {
+        for part in expected_parts {
             assert!(text.contains(part), "{part} is missing in\n{text}");
         }
     }

@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    ExitCode::from(wk_ctl::main(&wk_config::Env::process()))
+    ExitCode::from(wk_ctl::main(&wk_config::Env::from_process()))
 }

@@ -6,14 +6,14 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use wk_config::Env;
-use wk_ctl::installed::FOLDERS;
+use wk_ctl::installation::UNIT_DIRS;
 use wk_ctl::paint::Paint;
 use wk_ctl::{GraphFormat, graph, report};
-use wk_supervisor::config::Source;
-use wk_supervisor::failure::chain;
+use wk_supervisor::config::ConfigSource;
+use wk_supervisor::error_chain::format_chain;
 use wk_supervisor::service::{self, Options};
 use wk_supervisor::systemd::generate::{self, GenerateError};
-use wk_supervisor::takeover::reap::{self, Reaped};
+use wk_supervisor::takeover::reap::{self, ReapResult};
 use wk_supervisor::{check, early_stop};
 use wk_types::Exit;
 
@@ -45,7 +45,7 @@ enum Command {
     /// The output begins with the dependencies between the daemons.
     Check {
         #[command(flatten)]
-        source: Source,
+        source: ConfigSource,
         /// Treat unknown configuration keys as errors
         #[arg(long)]
         strict: bool,
@@ -53,7 +53,7 @@ enum Command {
     /// Prints the dependencies between the daemons
     Graph {
         #[command(flatten)]
-        source: Source,
+        source: ConfigSource,
         /// Output format
         #[arg(long, value_enum, default_value = "tree")]
         format: GraphFormat,
@@ -61,13 +61,13 @@ enum Command {
     /// Prints the steps of a start, with times estimated from earlier starts
     Plan {
         #[command(flatten)]
-        source: Source,
+        source: ConfigSource,
     },
     /// Prints the folders that the node writes, one per line
     #[command(hide = true)]
     Folders {
         #[command(flatten)]
-        source: Source,
+        source: ConfigSource,
     },
     /// Writes manual pages into a folder
     Man {
@@ -91,23 +91,23 @@ enum Command {
     #[command(hide = true)]
     ReexecTrial {
         #[command(flatten)]
-        source: Source,
+        source: ConfigSource,
     },
     /// Stops the daemons that a supervisor left running. As ExecStopPost= of a systemd unit, it leaves them if the unit will restart
     Reap {
         #[command(flatten)]
-        source: Source,
+        source: ConfigSource,
     },
 }
 
 /// Prints a text. A write error is ignored, because it means that the reader has gone.
-fn say(text: &str) -> Exit {
+fn print_line(text: &str) -> Exit {
     writeln!(io::stdout(), "{text}").unwrap_or_default();
-    Exit::Done
+    Exit::Success
 }
 
 fn main() -> ExitCode {
-    let env = Env::process();
+    let env = Env::from_process();
     // Do this before parsing the command line, because a stop signal is lost until then.
     if std::env::args_os().nth(1).is_some_and(|command| command == "run")
         && let Err(err) = early_stop::arm(&env)
@@ -120,37 +120,38 @@ fn main() -> ExitCode {
         Err(message) => {
             // A write error means that the stream is closed. Requested help or version text is not a usage error.
             message.print().unwrap_or_default();
-            return (if message.use_stderr() { Exit::Usage } else { Exit::Done }).into();
+            return (if message.use_stderr() { Exit::Usage } else { Exit::Success }).into();
         }
     };
-    let ran = match command {
+    let result = match command {
         Command::Run(options) => service::run(options, &env),
         Command::Check { source, strict } => {
-            let (found, config) = check::run(&Source { strict, ..source }, &env, &FOLDERS.map(Path::new));
-            let (text, code) = check::report(&found);
-            let tree = config.map(|config| graph::draw(&service::graph_of(&config), GraphFormat::Tree, false, Paint { on: false }));
-            say(&format!("{}{}", tree.map_or_else(String::new, |tree| format!("{tree}\n\n")), text.trim_end()));
+            let (findings, config) = check::run(&ConfigSource { strict, ..source }, &env, &UNIT_DIRS.map(Path::new));
+            let (text, code) = check::render_report(&findings);
+            let tree =
+                config.map(|config| graph::draw(&service::graph_for_config(&config), GraphFormat::Tree, false, Paint { enabled: false }));
+            print_line(&format!("{}{}", tree.map_or_else(String::new, |tree| format!("{tree}\n\n")), text.trim_end()));
             Ok(code)
         }
         Command::Graph { source, format } => {
-            service::graph(&source, &env).map(|g| say(&graph::draw(&g, format, false, Paint { on: false })))
+            service::graph(&source, &env).map(|g| print_line(&graph::draw(&g, format, false, Paint { enabled: false })))
         }
-        Command::Plan { source } => service::plan(&source, &env).map(|plan| say(&report::plan_table(&plan))),
-        Command::Folders { source } => service::folders(&source, &env).map(|folders| say(&folders)),
+        Command::Plan { source } => service::plan(&source, &env).map(|plan| print_line(&report::plan_table(&plan))),
+        Command::Folders { source } => service::folders(&source, &env).map(|folders| print_line(&folders)),
         Command::Man { dir } => service::write_man(Cli::command(), &dir),
         Command::Completion { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "wksupervisor", &mut io::stdout());
-            Ok(Exit::Done)
+            Ok(Exit::Success)
         }
-        Command::Generator { dirs } => return generated(generate::run(dirs.first().map_or(Path::new(""), PathBuf::as_path))),
-        Command::ReexecTrial { source } => service::trial(&source, &env),
-        Command::Reap { source } => reap::run(&source, &env).map(|reaped| tell(&reaped)),
+        Command::Generator { dirs } => return generator_exit_code(generate::run(dirs.first().map_or(Path::new(""), PathBuf::as_path))),
+        Command::ReexecTrial { source } => service::reexec_trial(&source, &env),
+        Command::Reap { source } => reap::run(&source, &env).map(|reaped| report_reaped(&reaped)),
     };
-    match ran {
+    match result {
         Ok(exit) => exit.into(),
         Err(error) => {
             // A write error means that standard error is closed.
-            writeln!(io::stderr(), "wksupervisor: {}", chain(&error)).unwrap_or_default();
+            writeln!(io::stderr(), "wksupervisor: {}", format_chain(&error)).unwrap_or_default();
             error.exit().into()
         }
     }
@@ -158,23 +159,23 @@ fn main() -> ExitCode {
 
 /// Exit code of the generator. systemd goes on without the units of a generator that failed; the reason is in the kernel's log or the
 /// journal.
-fn generated(made: Result<(), GenerateError>) -> ExitCode {
-    match made {
+fn generator_exit_code(result: Result<(), GenerateError>) -> ExitCode {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            writeln!(io::stderr(), "wukongim-generator: {}", chain(&error)).unwrap_or_default();
+            writeln!(io::stderr(), "wukongim-generator: {}", format_chain(&error)).unwrap_or_default();
             Exit::BadConfig.into()
         }
     }
 }
 
 /// Reports the result of `reap`. All leftover processes have ended.
-fn tell(Reaped { ended, blocked }: &Reaped) -> Exit {
-    if let Some(err) = blocked {
+fn report_reaped(ReapResult { terminated, cgroup_error }: &ReapResult) -> Exit {
+    if let Some(err) = cgroup_error {
         writeln!(io::stderr(), "wksupervisor: controllers of the delegated group not taken back: {err}").unwrap_or_default();
     }
-    if !ended.is_empty() {
-        writeln!(io::stdout(), "ended what the supervisor left: {}", ended.join(", ")).unwrap_or_default();
+    if !terminated.is_empty() {
+        writeln!(io::stdout(), "ended what the supervisor left: {}", terminated.join(", ")).unwrap_or_default();
     }
-    Exit::Done
+    Exit::Success
 }

@@ -4,83 +4,84 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use wk_tls::{Files, Pair};
+use wk_tls::{CertFiles, CertPair};
 
-use super::finding::{Finding, error, fine, warning};
-use super::run_as::{RunAs, Want};
+use super::finding::{Finding, error, passed, warning};
+use super::run_as::{Permission, RunAs};
 use crate::config::Config;
 
-const ABOUT: &str = "certificate";
+const SUBJECT: &str = "certificate";
 
-pub(super) fn look(config: &Config, run_as: &RunAs) -> Vec<Finding> {
+pub(super) fn check(config: &Config, run_as: &RunAs) -> Vec<Finding> {
     let (certificate, key) = config.settings.tls_files();
-    if certificate.as_os_str().is_empty() || !config.public.iter().any(|addr| addr.has_tls()) {
+    if certificate.as_os_str().is_empty() || !config.public_addrs.iter().any(|addr| addr.has_tls()) {
         // A key without a certificate is already reported as an invalid configuration.
         return Vec::new();
     }
-    let closed: Vec<Finding> = [&certificate, &key].into_iter().filter_map(|file| closed(file, run_as)).collect();
-    if !closed.is_empty() {
-        return closed;
+    let unreadable: Vec<Finding> = [&certificate, &key].into_iter().filter_map(|file| check_readable(file, run_as)).collect();
+    if !unreadable.is_empty() {
+        return unreadable;
     }
-    let pair = match Pair::read(&Files { certificate, key: key.clone() }) {
-        Ok(pair) => pair,
-        Err(err) => return vec![error(ABOUT, err.to_string(), err.cure())],
+    let cert_pair = match CertPair::read(&CertFiles { certificate, key: key.clone() }) {
+        Ok(cert_pair) => cert_pair,
+        Err(err) => return vec![error(SUBJECT, err.to_string(), err.advice())],
     };
-    let mut found = vec![match pair.notice(wk_rpc::clock::unix_s()) {
-        None => fine(ABOUT, format!("valid until {}", pair.last_day())),
-        Some(notice) if notice.serves => warning(ABOUT, notice.text, notice.next),
-        Some(notice) => error(ABOUT, notice.text, notice.next),
+    let mut findings = vec![match cert_pair.problem(wk_rpc::clock::unix_s()) {
+        None => passed(SUBJECT, format!("valid until {}", cert_pair.expiry_date())),
+        Some(validity) if validity.is_serving => warning(SUBJECT, validity.text, validity.advice),
+        Some(validity) => error(SUBJECT, validity.text, validity.advice),
     }];
-    found.extend(open(&key));
-    found.extend(names(&config.settings, &pair));
-    found
+    findings.extend(check_key_mode(&key));
+    findings.extend(check_host_names(&config.settings, &cert_pair));
+    findings
 }
 
 /// Reports a file that exists, but that the node cannot read.
-fn closed(file: &Path, run_as: &RunAs) -> Option<Finding> {
-    let (name, shown) = (&run_as.judge.name, file.display());
-    if run_as.hides(file) {
-        return Some(error(ABOUT, format!("{shown} is hidden by ProtectHome= of the unit"), "put it into /etc/wukongim"));
+fn check_readable(file: &Path, run_as: &RunAs) -> Option<Finding> {
+    let (name, display_path) = (&run_as.account.name, file.display());
+    if run_as.is_hidden(file) {
+        return Some(error(SUBJECT, format!("{display_path} is hidden by ProtectHome= of the unit"), "put it into /etc/wukongim"));
     }
-    let closed = file.exists() && !run_as.judge.may(file, Want::Read);
-    let next = "copy it for that user after each renewal (docs/tls.md)";
-    closed.then(|| error(ABOUT, format!("{shown} cannot be read by {name}"), next))
+    let is_unreadable = file.exists() && !run_as.account.can_access(file, Permission::Read);
+    let advice = "copy it for that user after each renewal (docs/tls.md)";
+    is_unreadable.then(|| error(SUBJECT, format!("{display_path} cannot be read by {name}"), advice))
 }
 
 /// Reports a key that every user of the machine can read.
-fn open(key: &Path) -> Option<Finding> {
+fn check_key_mode(key: &Path) -> Option<Finding> {
     let mode = fs::metadata(key).ok()?.permissions().mode();
-    let shown = key.display();
-    (mode & 0o004 != 0)
-        .then(|| warning(ABOUT, format!("everybody on this machine can read the key in {shown}"), format!("chmod o-r {shown}")))
+    let display_path = key.display();
+    (mode & 0o004 != 0).then(|| {
+        warning(SUBJECT, format!("everybody on this machine can read the key in {display_path}"), format!("chmod o-r {display_path}"))
+    })
 }
 
 /// Checks that the certificate contains the names that `/route` gives to clients, because clients compare them.
-fn names(config: &wk_config::Config, pair: &Pair) -> Vec<Finding> {
+fn check_host_names(config: &wk_config::Config, cert_pair: &CertPair) -> Vec<Finding> {
     let external = &config.external;
-    let told = [("external.wssAddr", config.wss_addr, &external.wss_addr), ("external.tlsAddr", config.tls_addr, &external.tls_addr)];
-    let judge = |(key, listener, told): (&str, Option<wk_config::ListenAddr>, &String)| {
+    let advertised = [("external.wssAddr", config.wss_addr, &external.wss_addr), ("external.tlsAddr", config.tls_addr, &external.tls_addr)];
+    let check_address = |(key, listener, advertised): (&str, Option<wk_config::ListenAddr>, &String)| {
         let listener = listener?.0.ip();
-        let host = match (host(told), external.ip.as_str()) {
+        let host = match (host_of(advertised), external.ip.as_str()) {
             ("", "") if listener.is_unspecified() => None,
             ("", "") => Some(listener.to_string()),
             ("", ip) => Some(ip.to_owned()),
             (host, _) => Some(host.to_owned()),
         };
-        let next = format!("set {key} to a name in the certificate");
+        let advice = format!("set {key} to a name in the certificate");
         match host {
-            None => Some(warning(ABOUT, "/route tells clients an address of this machine, certificates are made for names", next)),
-            Some(host) if !pair.is_for(&host) => {
-                Some(warning(ABOUT, format!("/route tells clients {host}, which the certificate is not for"), next))
+            None => Some(warning(SUBJECT, "/route tells clients an address of this machine, certificates are made for names", advice)),
+            Some(host) if !cert_pair.matches_host(&host) => {
+                Some(warning(SUBJECT, format!("/route tells clients {host}, which the certificate is not for"), advice))
             }
             Some(_) => None,
         }
     };
-    told.into_iter().filter_map(judge).collect()
+    advertised.into_iter().filter_map(check_address).collect()
 }
 
 /// Host of `wss://host:port/path` or `host:port`.
-fn host(address: &str) -> &str {
+fn host_of(address: &str) -> &str {
     let rest = address.split_once("://").map_or(address, |(_, rest)| rest);
     let authority = rest.split('/').next().unwrap_or_default();
     match authority.rsplit_once(':') {
@@ -91,14 +92,14 @@ fn host(address: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use wk_testkit::authority::Authority;
+    use wk_testkit::cert_authority::CertAuthority;
 
     use super::super::finding::Level;
     use super::*;
-    use crate::config::Source;
+    use crate::config::ConfigSource;
 
     /// Runs the check on this certificate chain and key. `extra` is added to the configuration.
-    fn found(chain: &str, key: &str, extra: &str) -> Vec<Finding> {
+    fn run_check(chain: &str, key: &str, extra: &str) -> Vec<Finding> {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().display();
         fs::write(dir.path().join("chain.pem"), chain).unwrap();
@@ -106,40 +107,40 @@ mod tests {
         fs::set_permissions(dir.path().join("key.pem"), fs::Permissions::from_mode(0o600)).unwrap();
         let text = format!("rootDir: {root}\nwssAddr: 127.0.0.1:0\ntls: {{certFile: {root}/chain.pem, keyFile: {root}/key.pem}}\n{extra}");
         fs::write(dir.path().join("wukongim.yaml"), text).unwrap();
-        let source = Source { file: Some(dir.path().join("wukongim.yaml")), ..Source::default() };
-        let (run_as, _) = RunAs::of(&source, None);
-        let config = Config::of(&source, &wk_config::Env::default(), run_as.judge.uid, |_| true, &[]).unwrap();
-        look(&config, &run_as)
+        let config_source = ConfigSource { file: Some(dir.path().join("wukongim.yaml")), ..ConfigSource::default() };
+        let (run_as, _) = RunAs::resolve(&config_source, None);
+        let config = Config::load_as_user(&config_source, &wk_config::Env::default(), run_as.account.uid, |_| true, &[]).unwrap();
+        check(&config, &run_as)
     }
 
     #[test]
-    fn what_clients_will_say_is_said_before() {
-        let authority = Authority::new("root").unwrap();
-        let (chain, key) = authority.issue().unwrap();
-        let levels = |found: &[Finding]| found.iter().map(|f| f.level).collect::<Vec<_>>();
-        assert_eq!(levels(&found(&chain, &key, "")), [Level::Fine]);
-        let named = found(&chain, &key, "external: {wssAddr: \"wss://im.example.com:443/ws\"}\n");
-        assert!(named[1].level == Level::Warning && named[1].text.contains("im.example.com,"), "{named:?}");
+    fn reports_wrong_name_expiry_and_key_mismatch() {
+        let cert_authority = CertAuthority::new("root").unwrap();
+        let (chain, key) = cert_authority.issue().unwrap();
+        let levels = |findings: &[Finding]| findings.iter().map(|f| f.level).collect::<Vec<_>>();
+        assert_eq!(levels(&run_check(&chain, &key, "")), [Level::Ok]);
+        let wrong_name = run_check(&chain, &key, "external: {wssAddr: \"wss://im.example.com:443/ws\"}\n");
+        assert!(wrong_name[1].level == Level::Warning && wrong_name[1].text.contains("im.example.com,"), "{wrong_name:?}");
         let day_s = 24 * 3600;
         let now_s = wk_rpc::clock::unix_s();
         for (days, level, word) in
             [([-80_i64, 10], Level::Warning, "ends on"), ([-90, -1], Level::Error, "has ended on"), ([1, 90], Level::Error, "begins on")]
         {
             let [from, until] = days.map(|days| now_s.saturating_add_signed(days * day_s));
-            let found = found(&authority.sign(&key, from, until).unwrap(), &key, "");
-            assert!(found[0].level == level && found[0].text.contains(word), "{found:?}");
+            let findings = run_check(&cert_authority.sign(&key, from, until).unwrap(), &key, "");
+            assert!(findings[0].level == level && findings[0].text.contains(word), "{findings:?}");
         }
-        let (other, _) = authority.issue().unwrap();
-        let found = found(&other, &key, "");
-        assert!(levels(&found) == [Level::Error] && found[0].text.contains("key.pem does not match"), "{found:?}");
+        let (other, _) = cert_authority.issue().unwrap();
+        let findings = run_check(&other, &key, "");
+        assert!(levels(&findings) == [Level::Error] && findings[0].text.contains("key.pem does not match"), "{findings:?}");
     }
 
     #[test]
-    fn the_host_of_an_address() {
-        for (address, wanted) in
+    fn extracts_host_from_address() {
+        for (address, expected) in
             [("wss://im.example.com:5210/x", "im.example.com"), ("im:1", "im"), ("wss://[::1]:5", "[::1]"), ("im", "im"), ("", "")]
         {
-            assert_eq!(host(address), wanted);
+            assert_eq!(host_of(address), expected);
         }
     }
 }

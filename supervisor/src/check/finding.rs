@@ -5,7 +5,7 @@ use std::path::Path;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
     /// Everything is in order.
-    Fine,
+    Ok,
     /// The node works, but not as well as it could.
     Warning,
     /// The node would not start.
@@ -16,26 +16,26 @@ pub enum Level {
 pub struct Finding {
     pub level: Level,
     /// Subject of the check.
-    pub about: &'static str,
+    pub subject: &'static str,
     /// Result, as text.
     pub text: String,
     /// Next step for the operator. Empty if everything is in order.
-    pub next: String,
+    pub advice: String,
 }
 
-pub(super) fn fine(about: &'static str, text: impl Into<String>) -> Finding {
-    Finding { level: Level::Fine, about, text: text.into(), next: String::new() }
+pub(super) fn passed(subject: &'static str, text: impl Into<String>) -> Finding {
+    Finding { level: Level::Ok, subject, text: text.into(), advice: String::new() }
 }
 
-pub(super) fn warning(about: &'static str, text: impl Into<String>, next: impl Into<String>) -> Finding {
-    Finding { level: Level::Warning, about, text: text.into(), next: next.into() }
+pub(super) fn warning(subject: &'static str, text: impl Into<String>, advice: impl Into<String>) -> Finding {
+    Finding { level: Level::Warning, subject, text: text.into(), advice: advice.into() }
 }
 
-pub(super) fn error(about: &'static str, text: impl Into<String>, next: impl Into<String>) -> Finding {
-    Finding { level: Level::Error, about, text: text.into(), next: next.into() }
+pub(super) fn error(subject: &'static str, text: impl Into<String>, advice: impl Into<String>) -> Finding {
+    Finding { level: Level::Error, subject, text: text.into(), advice: advice.into() }
 }
 
 /// The path itself, or its nearest parent folder that exists.
-pub(super) fn nearest(path: &Path) -> &Path {
+pub(super) fn existing_ancestor(path: &Path) -> &Path {
     path.ancestors().find(|p| p.exists()).unwrap_or(Path::new("/"))
 }

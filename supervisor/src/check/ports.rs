@@ -7,120 +7,125 @@ use std::path::Path;
 
 use procfs::LockType;
 use procfs::process::Process;
-use wk_ctl::installed::TARGET;
+use wk_ctl::installation::TARGET_UNIT;
 use wk_types::Daemon;
 
-use super::finding::{Finding, Level, error, fine, warning};
+use super::finding::{Finding, Level, error, passed, warning};
 use super::run_as::RunAs;
 use crate::config::{Config, PublicAddr};
-use crate::engine::listeners::bound;
+use crate::engine::listeners::bind_socket;
 use crate::engine::proc;
-use crate::limits::LISTEN_BACKLOG;
+use crate::resource_limits::LISTEN_BACKLOG;
 
 /// A process with a listening socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Holder {
+struct PortHolder {
     pid: u32,
     comm: String,
     /// Systemd unit of the process.
     unit: Option<String>,
-    parent: u32,
+    parent_pid: u32,
 }
 
 /// Checks the public ports (row 16 of `docs/faults.md`). Ports that this node's own supervisor holds are fine.
-pub(super) fn look(config: &Config, run_as: &RunAs) -> Vec<Finding> {
-    let own = supervisor(&config.runtime_dir);
-    let mut found: Vec<Finding> = config.public.iter().map(|addr| port(addr, run_as, own)).collect();
-    found.extend(demo(config).map(|addr| optional(port(&addr, run_as, own))));
-    found.extend(own.map(|pid| fine("ports", format!("a supervisor runs this node (pid {pid})"))));
+pub(super) fn check(config: &Config, run_as: &RunAs) -> Vec<Finding> {
+    let supervisor_pid = lock_holder_pid(&config.runtime_dir);
+    let mut findings: Vec<Finding> = config.public_addrs.iter().map(|addr| check_port(addr, run_as, supervisor_pid)).collect();
+    findings.extend(demo_addr(config).map(|addr| downgrade_to_warning(check_port(&addr, run_as, supervisor_pid))));
+    findings.extend(supervisor_pid.map(|pid| passed("ports", format!("a supervisor runs this node (pid {pid})"))));
     let backlog = fs::read_to_string("/proc/sys/net/core/somaxconn").ok().and_then(|t| t.trim().parse::<i32>().ok()).unwrap_or(0);
     if backlog < LISTEN_BACKLOG {
-        let next = format!("sysctl -w net.core.somaxconn={LISTEN_BACKLOG}");
+        let advice = format!("sysctl -w net.core.somaxconn={LISTEN_BACKLOG}");
         let text = format!("net.core.somaxconn is {backlog}: only that many connections can queue during a restart, not {LISTEN_BACKLOG}");
-        found.push(warning("ports", text, next));
+        findings.push(warning("ports", text, advice));
     }
-    found
+    findings
 }
 
 /// Port of the chat demo, which the api opens itself.
-fn demo(config: &Config) -> Option<PublicAddr> {
+fn demo_addr(config: &Config) -> Option<PublicAddr> {
     let demo = &config.settings.demo;
     demo.on.then_some(PublicAddr { daemon: Daemon::Api, name: "demo", label: "chat demo", key: "demo.addr", addr: demo.addr.0 })
 }
 
 /// Turns an error into a warning: the node also runs without this port.
-fn optional(found: Finding) -> Finding {
-    Finding { level: found.level.min(Level::Warning), ..found }
+fn downgrade_to_warning(finding: Finding) -> Finding {
+    Finding { level: finding.level.min(Level::Warning), ..finding }
 }
 
-fn port(wanted: &PublicAddr, run_as: &RunAs, own: Option<u32>) -> Finding {
-    let head = format!("{}: {} = {}", wanted.daemon, wanted.key, wanted.addr);
-    let inodes = proc::listening(wanted.addr);
-    if !inodes.is_empty() && wanted.addr.port() != 0 {
-        return taken(&head, wanted, &proc::with_sockets(&inodes).filter_map(|process| Holder::of(&process)).collect::<Vec<_>>(), own);
-    }
-    if !run_as.may_bind(wanted.addr.port()) {
-        let next = format!(
-            "AmbientCapabilities=CAP_NET_BIND_SERVICE and CapabilityBoundingSet=CAP_NET_BIND_SERVICE in the unit, or {} above 1023",
-            wanted.key
+fn check_port(public: &PublicAddr, run_as: &RunAs, supervisor_pid: Option<u32>) -> Finding {
+    let prefix = format!("{}: {} = {}", public.daemon, public.key, public.addr);
+    let inodes = proc::listening_inodes(public.addr);
+    if !inodes.is_empty() && public.addr.port() != 0 {
+        return port_in_use(
+            &prefix,
+            public,
+            &proc::with_sockets(&inodes).filter_map(|process| PortHolder::from_process(&process)).collect::<Vec<_>>(),
+            supervisor_pid,
         );
-        return error("ports", format!("{head}: the unit gives no right to ports below 1024"), next);
     }
-    match bound(wanted.addr, false) {
-        Ok(_) => fine("ports", format!("{} {}", wanted.label, wanted.addr)),
+    if !run_as.can_bind(public.addr.port()) {
+        let advice = format!(
+            "AmbientCapabilities=CAP_NET_BIND_SERVICE and CapabilityBoundingSet=CAP_NET_BIND_SERVICE in the unit, or {} above 1023",
+            public.key
+        );
+        return error("ports", format!("{prefix}: the unit gives no right to ports below 1024"), advice);
+    }
+    match bind_socket(public.addr, false) {
+        Ok(_) => passed("ports", format!("{} {}", public.label, public.addr)),
         // The caller lacks the permission, but the unit has its own rights, which were checked above.
         Err(err) if err.kind() == io::ErrorKind::PermissionDenied && run_as.unit.is_some() => {
-            fine("ports", format!("{} {}", wanted.label, wanted.addr))
+            passed("ports", format!("{} {}", public.label, public.addr))
         }
         Err(err) => {
-            let next = match err.kind() {
-                io::ErrorKind::AddrInUse => format!("end the process that has it, or set {} to another port", wanted.key),
-                io::ErrorKind::PermissionDenied => format!("CAP_NET_BIND_SERVICE, or {} above 1023", wanted.key),
-                _ => format!("set {} to an address of this machine", wanted.key),
+            let advice = match err.kind() {
+                io::ErrorKind::AddrInUse => format!("end the process that has it, or set {} to another port", public.key),
+                io::ErrorKind::PermissionDenied => format!("CAP_NET_BIND_SERVICE, or {} above 1023", public.key),
+                _ => format!("set {} to an address of this machine", public.key),
             };
-            error("ports", format!("{head} cannot be used: {err}"), next)
+            error("ports", format!("{prefix} cannot be used: {err}"), advice)
         }
     }
 }
 
 /// Reports a port on which a process listens.
-fn taken(head: &str, wanted: &PublicAddr, holders: &[Holder], own: Option<u32>) -> Finding {
-    if own.is_some() && holders.iter().any(|h| Some(h.pid) == own || Some(h.parent) == own) {
-        return fine("ports", format!("{} {}, held by this node", wanted.label, wanted.addr));
+fn port_in_use(prefix: &str, public: &PublicAddr, holders: &[PortHolder], supervisor_pid: Option<u32>) -> Finding {
+    if supervisor_pid.is_some() && holders.iter().any(|h| Some(h.pid) == supervisor_pid || Some(h.parent_pid) == supervisor_pid) {
+        return passed("ports", format!("{} {}, held by this node", public.label, public.addr));
     }
-    let native = |h: &&Holder| h.unit.as_deref().is_some_and(|u| u.starts_with("wk-"));
-    let daemon = holders.iter().find(native);
-    if let Some(holder) = daemon {
+    let is_daemon_unit = |h: &&PortHolder| h.unit.as_deref().is_some_and(|u| u.starts_with("wk-"));
+    let daemon_holder = holders.iter().find(is_daemon_unit);
+    if let Some(holder) = daemon_holder {
         let unit = holder.unit.as_deref().unwrap_or_default();
-        let text = format!("{head} is in use (held by pid {}, {} of the native set)", holder.pid, unit);
-        return error("ports", text, format!("systemctl stop {TARGET}; starting wukongim.service also stops it"));
+        let text = format!("{prefix} is in use (held by pid {}, {} of the native set)", holder.pid, unit);
+        return error("ports", text, format!("systemctl stop {TARGET_UNIT}; starting wukongim.service also stops it"));
     }
-    let names: Vec<String> = holders.iter().map(Holder::text).collect();
-    let held = if names.is_empty() { "by a process that only root can see".to_owned() } else { format!("by {}", names.join(" and ")) };
-    let next = match holders {
+    let names: Vec<String> = holders.iter().map(PortHolder::describe).collect();
+    let held_by = if names.is_empty() { "by a process that only root can see".to_owned() } else { format!("by {}", names.join(" and ")) };
+    let advice = match holders {
         [only] if only.pid == 1 => {
-            format!("systemctl stop the socket unit that has it (systemctl list-sockets), {TARGET} when it is wk-*.socket")
+            format!("systemctl stop the socket unit that has it (systemctl list-sockets), {TARGET_UNIT} when it is wk-*.socket")
         }
-        _ => format!("end the process that has it, or set {} to another port", wanted.key),
+        _ => format!("end the process that has it, or set {} to another port", public.key),
     };
-    error("ports", format!("{head} is in use (held {held})"), next)
+    error("ports", format!("{prefix} is in use (held {held_by})"), advice)
 }
 
-impl Holder {
-    fn text(&self) -> String {
+impl PortHolder {
+    fn describe(&self) -> String {
         let unit = self.unit.as_ref().map_or_else(String::new, |u| format!(" of {u}"));
         format!("pid {}, {}{unit}", self.pid, self.comm)
     }
 
-    fn of(process: &Process) -> Option<Self> {
+    fn from_process(process: &Process) -> Option<Self> {
         let stat = process.stat().ok()?;
         let cgroup = fs::read_to_string(format!("/proc/{}/cgroup", stat.pid)).unwrap_or_default();
-        Some(Self { pid: stat.pid.unsigned_abs(), comm: stat.comm, unit: unit_of(&cgroup), parent: stat.ppid.unsigned_abs() })
+        Some(Self { pid: stat.pid.unsigned_abs(), comm: stat.comm, unit: unit_from_cgroup(&cgroup), parent_pid: stat.ppid.unsigned_abs() })
     }
 }
 
 /// Finds the systemd service of a process: the last part of its control group path that ends in `.service`.
-fn unit_of(cgroup: &str) -> Option<String> {
+fn unit_from_cgroup(cgroup: &str) -> Option<String> {
     // With both cgroup versions mounted, only the hierarchies that systemd manages name the unit.
     let paths = cgroup.lines().filter(|l| l.starts_with("0::") || l.contains(":name=systemd:"));
     paths.flat_map(|path| path.rsplit('/')).find(|part| part.ends_with(".service")).map(str::to_owned)
@@ -128,58 +133,59 @@ fn unit_of(cgroup: &str) -> Option<String> {
 
 /// Process that holds the lock of this node. It is looked up in `/proc`, because taking the lock for a moment could make a supervisor fail
 /// if it starts at the same time.
-pub(super) fn supervisor(dir: &Path) -> Option<u32> {
+pub(super) fn lock_holder_pid(dir: &Path) -> Option<u32> {
     let meta = fs::metadata(dir.join("lock")).ok()?;
-    let file = (rustix::fs::major(meta.st_dev()), rustix::fs::minor(meta.st_dev()), meta.st_ino());
+    let file_id = (rustix::fs::major(meta.st_dev()), rustix::fs::minor(meta.st_dev()), meta.st_ino());
     let mut locks = procfs::locks().ok()?.into_iter().filter(|lock| matches!(lock.lock_type, LockType::FLock));
-    locks.find(|lock| (lock.devmaj, lock.devmin, lock.inode) == file)?.pid.map(i32::unsigned_abs)
+    locks.find(|lock| (lock.devmaj, lock.devmin, lock.inode) == file_id)?.pid.map(i32::unsigned_abs)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn holder(pid: u32, parent: u32, unit: Option<&str>) -> Holder {
-        Holder { pid, comm: "x".into(), unit: unit.map(str::to_owned), parent }
+    fn holder(pid: u32, parent_pid: u32, unit: Option<&str>) -> PortHolder {
+        PortHolder { pid, comm: "x".into(), unit: unit.map(str::to_owned), parent_pid }
     }
 
     #[test]
-    fn only_what_our_own_supervisor_holds_is_fine() {
-        let wanted = PublicAddr { daemon: Daemon::Gateway, name: "tcp", label: "tcp", key: "addr", addr: "0.0.0.0:5100".parse().unwrap() };
-        let taken = |holders: &[Holder], own| super::taken("gateway: addr", &wanted, holders, own);
-        let ok = |f: Finding| f.next.is_empty();
-        assert!(ok(taken(&[holder(70, 1, Some("wukongim.service"))], Some(70))));
-        assert!(ok(taken(&[holder(71, 70, None)], Some(70))), "only its daemon has it");
-        assert!(!ok(taken(&[holder(72, 1, Some("nginx.service"))], Some(70))), "the node is down, another program came");
-        let native = taken(&[holder(1, 0, None), holder(80, 1, Some("wk-gateway.service"))], None);
+    fn port_is_ok_only_if_held_by_own_supervisor() {
+        let public = PublicAddr { daemon: Daemon::Gateway, name: "tcp", label: "tcp", key: "addr", addr: "0.0.0.0:5100".parse().unwrap() };
+        let check = |holders: &[PortHolder], supervisor_pid| super::port_in_use("gateway: addr", &public, holders, supervisor_pid);
+        let is_ok = |f: Finding| f.advice.is_empty();
+        assert!(is_ok(check(&[holder(70, 1, Some("wukongim.service"))], Some(70))));
+        assert!(is_ok(check(&[holder(71, 70, None)], Some(70))), "only its daemon has it");
+        assert!(!is_ok(check(&[holder(72, 1, Some("nginx.service"))], Some(70))), "the node is down, another program came");
+        let unit_finding = check(&[holder(1, 0, None), holder(80, 1, Some("wk-gateway.service"))], None);
         assert!(
-            native.text.contains("wk-gateway.service of the native set") && native.next.starts_with("systemctl stop wukongim.target"),
-            "{native:?}"
+            unit_finding.text.contains("wk-gateway.service of the native set")
+                && unit_finding.advice.starts_with("systemctl stop wukongim.target"),
+            "{unit_finding:?}"
         );
-        let other = taken(&[holder(72, 1, Some("nginx.service"))], None);
-        assert!(other.text.contains("pid 72, x of nginx.service") && other.next.contains("addr"), "{other:?}");
-        assert!(taken(&[holder(1, 0, None)], None).next.contains("socket unit"));
-        assert!(taken(&[], None).text.contains("only root can see"));
+        let other = check(&[holder(72, 1, Some("nginx.service"))], None);
+        assert!(other.text.contains("pid 72, x of nginx.service") && other.advice.contains("addr"), "{other:?}");
+        assert!(check(&[holder(1, 0, None)], None).advice.contains("socket unit"));
+        assert!(check(&[], None).text.contains("only root can see"));
     }
 
     #[test]
-    fn the_unit_of_a_process_is_in_its_control_group() {
-        assert_eq!(unit_of("0::/system.slice/nginx.service\n").as_deref(), Some("nginx.service"));
-        assert_eq!(unit_of("0::/wukongim.slice/wukongim.service/api@0\n").as_deref(), Some("wukongim.service"));
-        assert_eq!(unit_of("1:name=systemd:/\n0::/wukongim.slice/wk-api.service\n").as_deref(), Some("wk-api.service"));
-        assert_eq!(unit_of("0::/user.slice/session-1.scope\n"), None);
+    fn finds_unit_in_cgroup_path() {
+        assert_eq!(unit_from_cgroup("0::/system.slice/nginx.service\n").as_deref(), Some("nginx.service"));
+        assert_eq!(unit_from_cgroup("0::/wukongim.slice/wukongim.service/api@0\n").as_deref(), Some("wukongim.service"));
+        assert_eq!(unit_from_cgroup("1:name=systemd:/\n0::/wukongim.slice/wk-api.service\n").as_deref(), Some("wk-api.service"));
+        assert_eq!(unit_from_cgroup("0::/user.slice/session-1.scope\n"), None);
     }
 
     #[test]
-    fn the_holder_of_the_lock_is_read_and_the_lock_left_alone() {
+    fn finds_lock_holder_without_locking() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(supervisor(dir.path()), None);
+        assert_eq!(lock_holder_pid(dir.path()), None);
         let file = fs::File::create(dir.path().join("lock")).unwrap();
-        assert_eq!(supervisor(dir.path()), None);
+        assert_eq!(lock_holder_pid(dir.path()), None);
         file.try_lock().unwrap();
-        assert_eq!(supervisor(dir.path()), Some(std::process::id()));
+        assert_eq!(lock_holder_pid(dir.path()), Some(std::process::id()));
         // Unlock explicitly, because a child that another test is starting may have a copy of the descriptor.
         file.unlock().unwrap();
-        assert_eq!(supervisor(dir.path()), None);
+        assert_eq!(lock_holder_pid(dir.path()), None);
     }
 }

@@ -6,10 +6,10 @@ use tonic::{Request as Rq, Response, Status};
 use wk_proto::node::v1 as node;
 use wk_proto::node::v1::node_table_server::NodeTable;
 
-use super::shared::{BoxStream, Shared};
+use super::shared::{BoxStream, ControlState};
 
 #[derive(Debug)]
-pub struct NodeService(pub Shared);
+pub struct NodeService(pub ControlState);
 
 #[tonic::async_trait]
 impl NodeTable for NodeService {
@@ -18,7 +18,7 @@ impl NodeTable for NodeService {
     async fn watch(&self, request: Rq<node::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         tracing::debug!(instance = request.get_ref().instance, "node table watched");
         // Skip the empty table (epoch 0) that exists before the engine has first run. No daemon may act on it.
-        let stream = WatchStream::new(self.0.nodes.clone()).filter(|t| t.epoch > 0).map(|t| Ok((*t).clone()));
+        let stream = WatchStream::new(self.0.node_table.clone()).filter(|t| t.epoch > 0).map(|t| Ok((*t).clone()));
         Ok(Response::new(Box::pin(stream)))
     }
 
@@ -32,14 +32,14 @@ impl NodeTable for NodeService {
         let report = request.into_inner();
         let name = report.instance.parse().map_err(|_| Status::invalid_argument("unknown instance"))?;
         tracing::warn!(reporter = report.reporter, %name, stalled_ms = report.stalled_ms, "link without progress reported");
-        self.0.order(move |engine| engine.stall(name, report.incarnation))?;
+        self.0.send_command(move |engine| engine.on_stall_report(name, report.incarnation))?;
         Ok(Response::new(node::StallReply {}))
     }
 
     async fn report_epoch(&self, request: Rq<node::EpochReport>) -> Result<Response<node::EpochReply>, Status> {
         let report = request.into_inner();
         let name = report.instance.parse().map_err(|_| Status::invalid_argument("unknown instance"))?;
-        self.0.order(move |engine| engine.epoch_acked(name, report.incarnation, report.epoch))?;
+        self.0.send_command(move |engine| engine.on_epoch_ack(name, report.incarnation, report.epoch))?;
         Ok(Response::new(node::EpochReply {}))
     }
 }

@@ -21,9 +21,9 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::Daemon;
 
 use crate::control::ancestry::ancestry;
-use crate::control::roles::{Actor, Peer, Policy, is_for_pages, is_of_node, needed};
+use crate::control::roles::{AccessPolicy, Actor, Peer, is_allowed_for_manager, is_node_process, required_role};
 use crate::engine::{Snapshot, sys};
-use crate::observe::events::{Cause, Hub};
+use crate::observe::events::{EventCause, EventHub};
 use crate::table::InstanceView;
 
 /// A connection and its identified peer.
@@ -62,7 +62,7 @@ impl AsyncWrite for Conn {
 }
 
 /// Identifies the peer of each connection. A peer without credentials is disconnected at once. A peer without a role gets an error at its first call.
-pub fn accepted(incoming: impl Stream<Item = UnixStream>) -> impl Stream<Item = io::Result<Conn>> {
+pub fn identify_peers(incoming: impl Stream<Item = UnixStream>) -> impl Stream<Item = io::Result<Conn>> {
     incoming.filter_map(|stream| async move {
         match identify(&stream) {
             Ok(peer) => Some(Ok(Conn { stream, peer: Arc::new(peer) })),
@@ -91,24 +91,26 @@ pub(super) fn actor<T>(request: &tonic::Request<T>) -> Actor {
 
 /// Allows a call if the role of its peer is sufficient. Otherwise records an event and returns `PERMISSION_DENIED`.
 #[derive(Debug, Clone)]
-pub struct Guard<S> {
+pub struct AuthGuard<S> {
     inner: S,
-    policy: Arc<Policy>,
-    events: Hub,
+    policy: Arc<AccessPolicy>,
+    events: EventHub,
     /// Used to look up the pid of the api daemon, and whether its manager pages may kill workers.
     snapshot: watch::Receiver<Arc<Snapshot>>,
 }
 
-impl<S> Guard<S> {
-    pub fn new(inner: S, policy: Arc<Policy>, events: Hub, snapshot: watch::Receiver<Arc<Snapshot>>) -> Self {
+impl<S> AuthGuard<S> {
+    pub fn new(inner: S, policy: Arc<AccessPolicy>, events: EventHub, snapshot: watch::Receiver<Arc<Snapshot>>) -> Self {
         Self { inner, policy, events, snapshot }
     }
 
     /// Recognizes the api daemon, which calls on behalf of an operator and names that operator in a header. From any other process this
     /// header is ignored.
-    fn know_api(&self, request: &mut http::Request<Body>) {
+    fn identify_operator(&self, request: &mut http::Request<Body>) {
         let Some(peer) = request.extensions().get::<Arc<Peer>>().cloned() else { return };
-        let is_api = |one: &InstanceView| one.name.daemon == Daemon::Api && one.pid != 0 && i64::from(one.pid) == i64::from(peer.pid);
+        let is_api = |instance: &InstanceView| {
+            instance.name.daemon == Daemon::Api && instance.pid != 0 && i64::from(instance.pid) == i64::from(peer.pid)
+        };
         if self.snapshot.borrow().instances.iter().any(is_api) {
             let name = request.headers().get("wk-operator").and_then(|name| name.to_str().ok()).unwrap_or_default().to_owned();
             request.extensions_mut().insert(Arc::new(Peer { operator: Some(name), ..(*peer).clone() }));
@@ -117,27 +119,28 @@ impl<S> Guard<S> {
 
     /// Whether the peer is a process of the node. Such processes run as the node's user, but must not get that user's permissions, because
     /// an attacker may control one of them.
-    fn is_of_node(&self, peer: &Peer) -> bool {
-        let daemons: Vec<u32> = self.snapshot.borrow().instances.iter().map(|one| one.pid).filter(|pid| *pid != 0).collect();
-        is_of_node(peer, &daemons, std::process::id())
+    fn is_node_process(&self, peer: &Peer) -> bool {
+        let daemons: Vec<u32> = self.snapshot.borrow().instances.iter().map(|instance| instance.pid).filter(|pid| *pid != 0).collect();
+        is_node_process(peer, &daemons, std::process::id())
     }
 
-    fn refusal(&self, peer: Option<&Arc<Peer>>, path: &str) -> Option<Status> {
+    fn check_access(&self, peer: Option<&Arc<Peer>>, path: &str) -> Option<Status> {
         let unknown = Peer { uid: u32::MAX, ..Peer::default() };
         let peer = peer.map_or(&unknown, |p| &**p);
-        let (role, needed) = (self.policy.role(peer), needed(path));
-        let (of_pages, of_node) = (peer.operator.is_some(), self.is_of_node(peer));
-        let may = if of_pages { is_for_pages(path, self.snapshot.borrow().kill) } else { role >= needed && !of_node };
-        if may {
+        let (role, required) = (self.policy.role(peer), required_role(path));
+        let (from_manager, from_node) = (peer.operator.is_some(), self.is_node_process(peer));
+        let is_allowed =
+            if from_manager { is_allowed_for_manager(path, self.snapshot.borrow().allow_kill) } else { role >= required && !from_node };
+        if is_allowed {
             return None;
         }
         let method = path.rsplit('/').next().unwrap_or_default();
-        let text = if of_pages {
+        let text = if from_manager {
             format!("{method} is not for the pages of the manager: use wkctl")
-        } else if of_node {
+        } else if from_node {
             format!("{method} is not for processes that the node has started: use wkctl in a shell of your own")
         } else {
-            format!("{method} needs the role {}, this peer has {}: {}", needed.name(), role.name(), self.policy.who(needed))
+            format!("{method} needs the role {}, this peer has {}: {}", required.name(), role.name(), self.policy.role_hint(required))
         };
         let actor = peer.to_string();
         tracing::warn!(actor, text, "call refused");
@@ -145,7 +148,7 @@ impl<S> Guard<S> {
             wall_ms: wk_rpc::clock::unix_ms(),
             actor,
             kind: "denied".into(),
-            cause: Cause::Denied.name().into(),
+            cause: EventCause::Denied.name().into(),
             text: text.clone(),
             ..Default::default()
         });
@@ -153,13 +156,13 @@ impl<S> Guard<S> {
     }
 }
 
-impl<S: NamedService> NamedService for Guard<S> {
+impl<S: NamedService> NamedService for AuthGuard<S> {
     const NAME: &'static str = S::NAME;
 }
 
-type Answer<E> = Pin<Box<dyn Future<Output = Result<http::Response<Body>, E>> + Send>>;
+type ResponseFuture<E> = Pin<Box<dyn Future<Output = Result<http::Response<Body>, E>> + Send>>;
 
-impl<S> Service<http::Request<Body>> for Guard<S>
+impl<S> Service<http::Request<Body>> for AuthGuard<S>
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>>,
     S::Future: Send + 'static,
@@ -167,15 +170,15 @@ where
 {
     type Response = http::Response<Body>;
     type Error = S::Error;
-    type Future = Answer<S::Error>;
+    type Future = ResponseFuture<S::Error>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
         self.inner.poll_ready(cx)
     }
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
-        self.know_api(&mut request);
-        match self.refusal(request.extensions().get::<Arc<Peer>>(), request.uri().path()) {
+        self.identify_operator(&mut request);
+        match self.check_access(request.extensions().get::<Arc<Peer>>(), request.uri().path()) {
             Some(status) => {
                 let response = status.into_http();
                 Box::pin(async move { Ok(response) })

@@ -53,26 +53,26 @@ impl fmt::Display for Peer {
 
 /// Roles of groups. Root and the supervisor's own user are always admins.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Policy {
+pub struct AccessPolicy {
     /// User of the supervisor.
     pub uid: u32,
     /// Groups with role, id and name.
     pub groups: Vec<(Role, u32, String)>,
 }
 
-impl Policy {
+impl AccessPolicy {
     /// Highest role of a peer.
     pub fn role(&self, peer: &Peer) -> Role {
         if peer.uid == 0 || peer.uid == self.uid {
             return Role::Admin;
         }
-        let of_peer = self.groups.iter().filter(|(_, gid, _)| peer.gids.contains(gid));
-        of_peer.map(|(role, ..)| *role).max().unwrap_or(Role::Nobody)
+        let peer_groups = self.groups.iter().filter(|(_, gid, _)| peer.gids.contains(gid));
+        peer_groups.map(|(role, ..)| *role).max().unwrap_or(Role::Nobody)
     }
 
     /// Text that says which users have a role, and how to get it.
-    pub fn who(&self, needed: Role) -> String {
-        let groups: Vec<&str> = self.groups.iter().filter(|(role, ..)| *role >= needed).map(|(.., name)| name.as_str()).collect();
+    pub fn role_hint(&self, required: Role) -> String {
+        let groups: Vec<&str> = self.groups.iter().filter(|(role, ..)| *role >= required).map(|(.., name)| name.as_str()).collect();
         match groups.first() {
             None => "only root and the user of the node have it".to_owned(),
             Some(first) => {
@@ -83,13 +83,13 @@ impl Policy {
     }
 
     /// Whether any group may connect, in addition to the supervisor's own user.
-    pub fn is_open(&self) -> bool {
+    pub fn has_groups(&self) -> bool {
         !self.groups.is_empty()
     }
 }
 
 /// Lowest role that may call a method. Methods that are not in the table are for admins, so a new method is restricted until it is listed.
-const RIGHTS: [(&str, Role); 22] = [
+const METHOD_ROLES: [(&str, Role); 22] = [
     ("Hello", Role::Viewer),
     ("Status", Role::Viewer),
     ("WatchStatus", Role::Viewer),
@@ -116,25 +116,25 @@ const RIGHTS: [(&str, Role); 22] = [
 
 /// Methods that operators may call from the manager pages, in addition to queries. `Stop` is missing, because the pages could not start the
 /// node again.
-const OF_PAGES: [&str; 9] = ["Start", "Restart", "Scale", "Roll", "CancelOp", "Hold", "Reset", "Reload", "LogLevel"];
+const MANAGER_METHODS: [&str; 9] = ["Start", "Restart", "Scale", "Roll", "CancelOp", "Hold", "Reset", "Reload", "LogLevel"];
 
 /// Whether a peer is a daemon of the node, or was started by one. `daemons`: their pids. `supervisor`: the parent of their orphans.
-pub fn is_of_node(peer: &Peer, daemons: &[u32], supervisor: u32) -> bool {
+pub fn is_node_process(peer: &Peer, daemons: &[u32], supervisor: u32) -> bool {
     peer.ancestry.iter().any(|pid| *pid == supervisor || daemons.contains(pid))
 }
 
-/// Whether the api daemon may call `path` for its manager pages. `kill`: pages may kill workers.
+/// Whether the api daemon may call `path` for its manager pages. `allow_kill`: pages may kill workers.
 #[must_use]
-pub fn is_for_pages(path: &str, kill: bool) -> bool {
+pub fn is_allowed_for_manager(path: &str, allow_kill: bool) -> bool {
     let method = path.rsplit('/').next().unwrap_or_default();
-    needed(path) == Role::Viewer || OF_PAGES.contains(&method) || kill && method == "Signal"
+    required_role(path) == Role::Viewer || MANAGER_METHODS.contains(&method) || allow_kill && method == "Signal"
 }
 
 /// Lowest role that may call `path` (`/wk.supervisor.v1.Supervisor/Start`).
 #[must_use]
-pub fn needed(path: &str) -> Role {
+pub fn required_role(path: &str) -> Role {
     let method = path.rsplit('/').next().unwrap_or_default();
-    RIGHTS.iter().find(|(name, _)| *name == method).map_or(Role::Admin, |(_, role)| *role)
+    METHOD_ROLES.iter().find(|(name, _)| *name == method).map_or(Role::Admin, |(_, role)| *role)
 }
 
 #[cfg(test)]
@@ -146,9 +146,9 @@ mod tests {
     }
 
     #[test]
-    fn the_strongest_group_decides_and_root_and_we_are_admins() {
+    fn highest_group_role_wins_and_root_and_owner_are_admins() {
         let groups = [(Role::Admin, 10), (Role::Operator, 20), (Role::Viewer, 30)].map(|(role, gid)| (role, gid, String::new()));
-        let policy = Policy { uid: 7, groups: groups.into() };
+        let access_policy = AccessPolicy { uid: 7, groups: groups.into() };
         let cases = [
             (peer(0, &[]), Role::Admin),
             (peer(7, &[]), Role::Admin),
@@ -159,47 +159,48 @@ mod tests {
             (peer(65534, &[65534]), Role::Nobody),
         ];
         for (peer, role) in cases {
-            assert_eq!(policy.role(&peer), role, "{peer:?}");
+            assert_eq!(access_policy.role(&peer), role, "{peer:?}");
         }
-        assert_eq!(Policy::default().role(&peer(8, &[0])), Role::Nobody, "group 0 is no role by itself");
+        assert_eq!(AccessPolicy::default().role(&peer(8, &[0])), Role::Nobody, "group 0 is no role by itself");
     }
 
     #[test]
-    fn who_is_refused_hears_how_to_come_to_the_role() {
+    fn role_hint_explains_how_to_get_the_role() {
         let groups = vec![(Role::Admin, 4, "adm".to_owned()), (Role::Viewer, 50, "staff".to_owned())];
-        let policy = Policy { uid: 7, groups };
-        assert!(policy.who(Role::Operator).contains("members of adm have it; `usermod -aG adm NAME`"));
-        assert!(policy.who(Role::Viewer).contains("members of adm or staff"));
-        assert!(Policy::default().who(Role::Viewer).starts_with("only root"));
+        let access_policy = AccessPolicy { uid: 7, groups };
+        assert!(access_policy.role_hint(Role::Operator).contains("members of adm have it; `usermod -aG adm NAME`"));
+        assert!(access_policy.role_hint(Role::Viewer).contains("members of adm or staff"));
+        assert!(AccessPolicy::default().role_hint(Role::Viewer).starts_with("only root"));
     }
 
     #[test]
-    fn pages_look_and_operate_and_stop_nothing() {
-        let may = |method: &str, kill| is_for_pages(&format!("/wk.supervisor.v1.Supervisor/{method}"), kill);
+    fn manager_may_query_and_operate_but_not_stop() {
+        let is_allowed = |method: &str, allow_kill| is_allowed_for_manager(&format!("/wk.supervisor.v1.Supervisor/{method}"), allow_kill);
         for (method, allowed) in [("Status", true), ("Roll", true), ("Reload", true), ("Stop", false), ("Signal", false), ("Reexec", false)]
         {
-            assert_eq!(may(method, false), allowed, "{method}");
+            assert_eq!(is_allowed(method, false), allowed, "{method}");
         }
-        assert!(may("LogLevel", false) && may("Signal", true) && !may("Stop", true) && !may("", true));
+        assert!(is_allowed("LogLevel", false) && is_allowed("Signal", true) && !is_allowed("Stop", true) && !is_allowed("", true));
         let peer = Peer { pid: 7, comm: "wk-api".into(), operator: Some("ann".into()), ..Peer::default() };
         assert_eq!(peer.to_string(), "ann, uid 0 pid 7 wk-api");
     }
 
     #[test]
-    fn processes_of_the_node_are_known_by_their_ancestry() {
-        for (ancestry, ours) in [(&[20][..], true), (&[99, 98, 20, 1], true), (&[99, 10, 1], true), (&[99, 98, 1], false), (&[], false)] {
+    fn node_processes_are_recognized_by_ancestry() {
+        for (ancestry, expected) in [(&[20][..], true), (&[99, 98, 20, 1], true), (&[99, 10, 1], true), (&[99, 98, 1], false), (&[], false)]
+        {
             let peer = Peer { ancestry: ancestry.to_vec(), ..Peer::default() };
-            assert_eq!(is_of_node(&peer, &[20, 21], 10), ours, "{peer:?}");
+            assert_eq!(is_node_process(&peer, &[20, 21], 10), expected, "{peer:?}");
         }
     }
 
     #[test]
-    fn every_method_has_the_role_of_the_design() {
+    fn methods_require_their_role_and_default_to_admin() {
         let path = |method: &str| format!("/wk.supervisor.v1.Supervisor/{method}");
         for (method, role) in [("Status", Role::Viewer), ("Scale", Role::Operator), ("Reload", Role::Admin), ("Signal", Role::Admin)] {
-            assert_eq!(needed(&path(method)), role);
+            assert_eq!(required_role(&path(method)), role);
         }
-        assert_eq!(needed("/grpc.reflection/Anything"), Role::Admin, "what is not listed is closed");
-        assert_eq!(needed(""), Role::Admin);
+        assert_eq!(required_role("/grpc.reflection/Anything"), Role::Admin, "what is not listed is closed");
+        assert_eq!(required_role(""), Role::Admin);
     }
 }

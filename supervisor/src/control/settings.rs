@@ -11,25 +11,25 @@ use wk_proto::lifecycle::v1::admin_client::AdminClient;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::{Exit, InstanceName};
 
-use super::Shared;
+use super::ControlState;
 use crate::config::Config;
 use crate::control::roles::Actor;
-use crate::limits::METRICS_TIMEOUT;
-use crate::observe::events::Cause;
+use crate::observe::events::EventCause;
+use crate::resource_limits::METRICS_TIMEOUT;
 use crate::table::Refusal;
 
 /// Longest time for which a log level can be changed.
-const LEVEL_FOR_MAX: Duration = Duration::from_secs(3_600);
+const LOG_LEVEL_DURATION_MAX: Duration = Duration::from_secs(3_600);
 
 /// All keys of the configuration.
-pub(super) fn of(config: &Config) -> pb::SettingsReply {
+pub(super) fn list_settings(config: &Config) -> pb::SettingsReply {
     let mut defaults: BTreeMap<_, _> = wk_config::Config::default().entries().into_iter().collect();
     let setting = |(key, value): (String, String)| pb::Setting {
-        value: without_secrets(&value),
+        value: redact_secrets(&value),
         default: defaults.remove(&key).filter(|default| default != "***").unwrap_or_default(),
         source: config.sources.get(&key.to_ascii_lowercase()).cloned().unwrap_or_default(),
-        waits: config.waiting.contains(&key),
-        overruled: config.overruled.get(&key.to_ascii_lowercase()).map(|said| without_secrets(said)).unwrap_or_default(),
+        waits: config.pending_keys.contains(&key),
+        overruled: config.overruled.get(&key.to_ascii_lowercase()).map(|value| redact_secrets(value)).unwrap_or_default(),
         key,
     };
     let settings = config.settings.entries().into_iter().map(setting).collect();
@@ -37,7 +37,7 @@ pub(super) fn of(config: &Config) -> pb::SettingsReply {
 }
 
 /// Hides user, password and query in addresses, because they may be secret. A value may be a list.
-fn without_secrets(value: &str) -> String {
+fn redact_secrets(value: &str) -> String {
     let part = |part: &str| {
         let Some((scheme, rest)) = part.split_once("://") else { return part.to_owned() };
         let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
@@ -49,7 +49,7 @@ fn without_secrets(value: &str) -> String {
 }
 
 /// Log filter for a level. It suppresses the verbose output of third-party libraries.
-fn filter(level: &str) -> Option<String> {
+fn filter_for_level(level: &str) -> Option<String> {
     match level {
         "trace" | "debug" => Some(format!("{level},h2=info,hyper=info,hyper_util=info,tower=info,tonic=info,openraft=error")),
         "info" => Some("info,openraft=error".to_owned()),
@@ -58,44 +58,46 @@ fn filter(level: &str) -> Option<String> {
     }
 }
 
-impl Shared {
+impl ControlState {
     /// Changes the log level of daemons. Each daemon restores its old level by itself after the given time.
-    pub(super) async fn log_level(&self, request: pb::LogLevelRequest, actor: &Actor) -> Result<String, Refusal> {
+    pub(super) async fn set_log_level(&self, request: pb::LogLevelRequest, actor: &Actor) -> Result<String, Refusal> {
         let pb::LogLevelRequest { names, level, for_ms } = request;
-        let filter = filter(&level).ok_or_else(|| Refusal::new(Exit::Usage, "the level is none of trace, debug, info, warn, error"))?;
-        let time = Duration::from_millis(for_ms).clamp(Duration::from_secs(1), LEVEL_FOR_MAX);
-        let for_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let filter =
+            filter_for_level(&level).ok_or_else(|| Refusal::new(Exit::Usage, "the level is none of trace, debug, info, warn, error"))?;
+        let duration = Duration::from_millis(for_ms).clamp(Duration::from_secs(1), LOG_LEVEL_DURATION_MAX);
+        let for_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let running: Vec<(InstanceName, u64)> = {
             let snapshot = self.snapshot.borrow();
-            let is_meant = |name: InstanceName| names.is_empty() || names.iter().any(|wanted| names::means(wanted, &name.to_string()));
-            snapshot.instances.iter().filter(|v| v.pid != 0 && is_meant(v.name)).map(|v| (v.name, v.generation)).collect()
+            let is_selected =
+                |name: InstanceName| names.is_empty() || names.iter().any(|pattern| names::matches_instance(pattern, &name.to_string()));
+            snapshot.instances.iter().filter(|v| v.pid != 0 && is_selected(v.name)).map(|v| (v.name, v.generation)).collect()
         };
         if running.is_empty() {
-            return Err(Refusal::new(Exit::Unknown, format!("{} does not run", names.join(", "))));
+            return Err(Refusal::new(Exit::NotFound, format!("{} does not run", names.join(", "))));
         }
-        let asked = running.iter().map(|(name, generation)| {
-            let (health, _) = self.config.sockets(*name, *generation);
+        let calls = running.iter().map(|(name, generation)| {
+            let (health, _) = self.config.socket_paths(*name, *generation);
             let request = SetLogFilterRequest { filter: filter.clone(), for_ms };
             async move {
                 let mut client = AdminClient::new(wk_rpc::dial_lazy(health));
-                let done = matches!(timeout(METRICS_TIMEOUT, client.set_log_filter(request)).await, Ok(Ok(_)));
-                (name.to_string(), done)
+                let succeeded = matches!(timeout(METRICS_TIMEOUT, client.set_log_filter(request)).await, Ok(Ok(_)));
+                (name.to_string(), succeeded)
             }
         });
-        let (done, silent): (Vec<_>, Vec<_>) = join_all(asked).await.into_iter().partition(|(_, done)| *done);
-        let list = |of: Vec<(String, bool)>| of.into_iter().map(|(name, _)| name).collect::<Vec<_>>().join(", ");
-        if done.is_empty() {
-            return Err(Refusal::new(Exit::Temporary, format!("no answer from {}", list(silent))));
+        let (succeeded, failed): (Vec<_>, Vec<_>) = join_all(calls).await.into_iter().partition(|(_, succeeded)| *succeeded);
+        let join_names = |results: Vec<(String, bool)>| results.into_iter().map(|(name, _)| name).collect::<Vec<_>>().join(", ");
+        if succeeded.is_empty() {
+            return Err(Refusal::new(Exit::Temporary, format!("no answer from {}", join_names(failed))));
         }
-        let mut text = format!("log level {level} for {} s: {}", time.as_secs(), list(done));
-        if !silent.is_empty() {
-            text.push_str(&format!("; no answer from {}", list(silent)));
+        let mut text = format!("log level {level} for {} s: {}", duration.as_secs(), join_names(succeeded));
+        if !failed.is_empty() {
+            text.push_str(&format!("; no answer from {}", join_names(failed)));
         }
         self.events.push(pb::Event {
             wall_ms: wk_rpc::clock::unix_ms(),
             actor: actor.to_string(),
             kind: "command".into(),
-            cause: Cause::Command.name().into(),
+            cause: EventCause::Command.name().into(),
             text: text.clone(),
             ..Default::default()
         });
@@ -108,37 +110,37 @@ mod tests {
     use wk_config::Env;
 
     use super::*;
-    use crate::config::Source;
+    use crate::config::ConfigSource;
 
     #[test]
-    fn each_key_says_where_it_comes_from_and_no_secret() {
+    fn settings_show_their_source_and_redact_secrets() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("wukongim.yaml");
         let text = "mode: release\nconnIdleTime: 5m\nmanagerToken: s3cret\nwebhook:\n  httpAddr: http://u:s3cret@b/hook?token=s3cret\n";
         std::fs::write(&file, text).unwrap();
         let env = Env::from_pairs([("WK_CONNIDLETIME", "2m")]);
-        let source = Source { file: Some(file), data: Some(dir.path().to_owned()), ..Source::default() };
-        let config = Config::of(&source, &env, 0, |_| true, &[]).unwrap();
-        let reply = of(&config);
+        let source = ConfigSource { file: Some(file), data: Some(dir.path().to_owned()), ..ConfigSource::default() };
+        let config = Config::load_as_user(&source, &env, 0, |_| true, &[]).unwrap();
+        let reply = list_settings(&config);
         let find = |key: &str| {
-            let one = reply.settings.iter().find(|one| one.key == key).unwrap();
-            (one.value.as_str(), one.default.as_str(), one.source.as_str())
+            let setting = reply.settings.iter().find(|setting| setting.key == key).unwrap();
+            (setting.value.as_str(), setting.default.as_str(), setting.source.as_str())
         };
         assert_eq!(find("mode"), ("release", "debug", "wukongim.yaml:1"));
         assert_eq!(find("managerToken"), ("***", "", "wukongim.yaml:3"));
         assert_eq!(find("webhook.httpAddr"), ("http://***@b/hook?***", "", "wukongim.yaml:5"));
         assert_eq!(find("connIdleTime").2, "environment WK_CONNIDLETIME");
         assert_eq!((find("dataDir").2, find("stress")), ("flag --data", ("false", "false", "")));
-        let overruled: Vec<_> = reply.settings.iter().filter(|one| !one.overruled.is_empty()).collect();
+        let overruled: Vec<_> = reply.settings.iter().filter(|setting| !setting.overruled.is_empty()).collect();
         assert_eq!((overruled.len(), overruled[0].overruled.as_str()), (1, "wukongim.yaml:2 says 5m"));
         assert!(!format!("{reply:?}").contains("s3cret"));
     }
 
     #[test]
-    fn values_that_are_no_addresses_stay() {
+    fn redaction_changes_only_url_secrets() {
         for text in ["", "a b", "0.0.0.0:5100", "tcp://0.0.0.0:5100", "https://h/p#x http://b"] {
-            assert_eq!(without_secrets(text), text);
+            assert_eq!(redact_secrets(text), text);
         }
-        assert_eq!(without_secrets("a http://u:p@h?x=/@"), "a http://***@h?***");
+        assert_eq!(redact_secrets("a http://u:p@h?x=/@"), "a http://***@h?***");
     }
 }

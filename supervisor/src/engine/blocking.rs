@@ -8,29 +8,29 @@ use std::thread::Builder;
 use tokio::sync::{Semaphore, oneshot};
 
 /// Limits the number of threads, because they count against the limits of all daemons.
-static THREADS: Semaphore = Semaphore::const_new(8);
+static THREAD_PERMITS: Semaphore = Semaphore::const_new(8);
 
 /// Runs `work` on a separate thread, or on this one if no thread can be started.
-pub(crate) async fn blocking<T: Send + 'static, W: FnOnce() -> T + Send + 'static>(work: W) -> T {
+pub(crate) async fn run_blocking<T: Send + 'static, W: FnOnce() -> T + Send + 'static>(work: W) -> T {
     // The semaphore is never closed.
-    let place = THREADS.acquire().await;
-    let ((give, given), (tell, told)) = (sync_channel::<W>(1), oneshot::channel());
+    let permit = THREAD_PERMITS.acquire().await;
+    let ((work_tx, work_rx), (result_tx, result_rx)) = (sync_channel::<W>(1), oneshot::channel());
     let run = move || {
         // Hold the permit until the work is done, even if its caller is gone.
-        let _place = place;
-        if let Ok(work) = given.recv() {
+        let _permit = permit;
+        if let Ok(work) = work_rx.recv() {
             // An error means that the caller is gone.
-            drop(tell.send(work()));
+            drop(result_tx.send(work()));
         }
     };
     if let Err(err) = Builder::new().name("aside".into()).spawn(run) {
         tracing::warn!(%err, "no thread could be started, running the work on this one");
         return work();
     }
-    // This cannot fail or block: the thread waits for the work, and the queue has room.
-    give.send(work).unwrap_or_default();
-    match told.await {
-        Ok(done) => done,
+    // This cannot fail or block: the thread waits for the work, and the queue has capacity.
+    work_tx.send(work).unwrap_or_default();
+    match result_rx.await {
+        Ok(result) => result,
         // No result means that the thread has panicked, which ends the process.
         Err(_) => pending().await,
     }
@@ -41,8 +41,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn work_is_done_by_another_thread() {
-        let here = std::thread::current().id();
-        assert_ne!(blocking(|| std::thread::current().id()).await, here);
+    async fn runs_work_on_another_thread() {
+        let test_thread = std::thread::current().id();
+        assert_ne!(run_blocking(|| std::thread::current().id()).await, test_thread);
     }
 }

@@ -12,19 +12,19 @@ use std::time::Instant;
 use wk_config::DaemonPolicy;
 use wk_types::InstanceName;
 
-use crate::files::removed;
-use crate::limits::LEAF_EMPTY_WAIT;
+use crate::files::ignore_not_found;
+use crate::resource_limits::CGROUP_EMPTY_TIMEOUT;
 
-mod own;
+mod delegation;
 
-pub use own::take_back;
+pub use delegation::disable_controllers;
 
 /// Controllers that limit a leaf.
 const CONTROLLERS: [&str; 3] = ["memory", "pids", "cpu"];
 
 /// Value of `supervisor.cgroup`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Choice {
+pub enum CgroupMode {
     /// Use the delegated group, if there is one.
     Auto,
     /// Use no control groups.
@@ -33,7 +33,7 @@ pub enum Choice {
     Dir(PathBuf),
 }
 
-impl Choice {
+impl CgroupMode {
     /// Reads `auto`, `off`, or a path.
     pub fn parse(text: &str) -> Self {
         match text {
@@ -44,11 +44,11 @@ impl Choice {
     }
 
     /// Folder of the chosen group.
-    fn base(&self) -> Result<PathBuf, String> {
+    fn base_dir(&self) -> Result<PathBuf, String> {
         match self {
             Self::Off => Err("switched off".into()),
             Self::Dir(dir) => Ok(dir.clone()),
-            Self::Auto => own::delegated(),
+            Self::Auto => delegation::delegated_group(),
         }
     }
 }
@@ -59,7 +59,7 @@ pub struct Cgroups {
     base: PathBuf,
     controllers: Vec<String>,
     /// Whether a controller had to be enabled again. Then existing leaves have lost their limits.
-    renewed: bool,
+    limits_were_reset: bool,
 }
 
 impl Cgroups {
@@ -67,41 +67,41 @@ impl Cgroups {
     ///
     /// # Errors
     /// The reason why no control groups can be used, as text. Then processes are tracked by other means.
-    pub fn open(choice: &Choice) -> Result<Self, String> {
-        let base = choice.base()?;
-        let said = |step: &'static str| {
+    pub fn open(mode: &CgroupMode) -> Result<Self, String> {
+        let base = mode.base_dir()?;
+        let error_context = |step: &'static str| {
             let base = base.display().to_string();
             move |e: io::Error| format!("{step} {base}: {e}")
         };
-        fs::create_dir_all(&base).map_err(said("create"))?;
+        fs::create_dir_all(&base).map_err(error_context("create"))?;
         if !base.join("cgroup.kill").exists() {
             return Err(format!("{} is not a group of version 2 with cgroup.kill (Linux 5.14)", base.display()));
         }
-        let vacated = if *choice == Choice::Auto { own::vacate(&base) } else { Ok(()) };
+        let vacated = if *mode == CgroupMode::Auto { delegation::vacate(&base) } else { Ok(()) };
         if let Err(err) = &vacated {
             tracing::warn!(%err, group = %base.display(), "we cannot leave the delegated group: its leaves get no limits");
         }
-        let (offered, before) = (words(&base.join("cgroup.controllers")), words(&base.join("cgroup.subtree_control")));
+        let (available, enabled_before) = (read_words(&base.join("cgroup.controllers")), read_words(&base.join("cgroup.subtree_control")));
         let mut controllers = Vec::new();
-        for name in CONTROLLERS.iter().filter(|c| vacated.is_ok() && offered.iter().any(|o| o == *c)) {
+        for name in CONTROLLERS.iter().filter(|c| vacated.is_ok() && available.iter().any(|o| o == *c)) {
             match fs::write(base.join("cgroup.subtree_control"), format!("+{name}")) {
                 Ok(()) => controllers.push((*name).to_owned()),
                 Err(err) => tracing::warn!(%err, controller = name, "controller not enabled for the daemons"),
             }
         }
-        let renewed = controllers.iter().any(|c| !before.contains(c));
-        Ok(Self { base, controllers, renewed })
+        let limits_were_reset = controllers.iter().any(|c| !enabled_before.contains(c));
+        Ok(Self { base, controllers, limits_were_reset })
     }
 
     /// Folder that [`Self::open`] would use, and the controllers available there. The folder need not exist. Changes nothing.
-    pub fn possible(choice: &Choice) -> Result<(PathBuf, Vec<String>), String> {
-        let base = choice.base()?;
-        let there = base.ancestors().find(|p| p.exists()).unwrap_or(&base);
-        let ours = rustix::fs::access(there, rustix::fs::Access::WRITE_OK).is_ok() && there.join("cgroup.procs").exists();
-        if !ours {
+    pub fn probe(mode: &CgroupMode) -> Result<(PathBuf, Vec<String>), String> {
+        let base = mode.base_dir()?;
+        let existing = base.ancestors().find(|p| p.exists()).unwrap_or(&base);
+        let is_writable = rustix::fs::access(existing, rustix::fs::Access::WRITE_OK).is_ok() && existing.join("cgroup.procs").exists();
+        if !is_writable {
             return Err(format!("{} cannot be written by us", base.display()));
         }
-        let controllers = words(&there.join("cgroup.controllers"));
+        let controllers = read_words(&existing.join("cgroup.controllers"));
         Ok((base, controllers))
     }
 
@@ -122,40 +122,40 @@ impl Cgroups {
     }
 
     /// Existing leaves in the folder that [`Self::open`] would use. Changes nothing.
-    pub fn left(choice: &Choice) -> Vec<(InstanceName, Leaf)> {
-        choice.base().map_or_else(|_| Vec::new(), |dir| leaves(&dir))
+    pub fn existing_leaves(mode: &CgroupMode) -> Vec<(InstanceName, Leaf)> {
+        mode.base_dir().map_or_else(|_| Vec::new(), |dir| leaves(&dir))
     }
 
     /// Creates an empty leaf with these limits. Returns its `cgroup.procs`: a process that writes `0` to it moves into the leaf.
     ///
     /// If processes from the previous start are still in the leaf, kills them and fails, so that a later attempt succeeds. Also fails if
     /// the kernel refuses. Limits whose controller is not available are ignored.
-    pub fn make(&self, leaf: &Leaf, limits: &DaemonPolicy) -> io::Result<File> {
+    pub fn create_leaf(&self, leaf: &Leaf, limits: &DaemonPolicy) -> io::Result<File> {
         // Create the leaf anew, so that its counters start at 0 for each new process.
         if let Err(busy) = leaf.remove() {
             leaf.kill()?;
             return Err(busy);
         }
         fs::create_dir(&leaf.dir)?;
-        self.bound(leaf, limits)?;
+        self.apply_limits(leaf, limits)?;
         OpenOptions::new().write(true).open(leaf.dir.join("cgroup.procs"))
     }
 
     /// Sets the limits of an existing leaf again, if they were lost because the controllers were disabled in the meantime.
-    pub fn renew(&self, leaf: &Leaf, limits: &DaemonPolicy) -> io::Result<()> {
-        if self.renewed { self.bound(leaf, limits) } else { Ok(()) }
+    pub fn restore_limits(&self, leaf: &Leaf, limits: &DaemonPolicy) -> io::Result<()> {
+        if self.limits_were_reset { self.apply_limits(leaf, limits) } else { Ok(()) }
     }
 
-    fn bound(&self, leaf: &Leaf, limits: &DaemonPolicy) -> io::Result<()> {
-        let has = |c: &str| self.controllers.iter().any(|have| have == c);
-        let mut set = Vec::new();
-        if has("memory") {
-            set.extend(limits.memory_max.map(|max| ("memory.max", max.0.to_string())));
-            set.push(("memory.oom.group", "1".into()));
+    fn apply_limits(&self, leaf: &Leaf, limits: &DaemonPolicy) -> io::Result<()> {
+        let has_controller = |c: &str| self.controllers.iter().any(|controller| controller == c);
+        let mut settings = Vec::new();
+        if has_controller("memory") {
+            settings.extend(limits.memory_max.map(|max| ("memory.max", max.0.to_string())));
+            settings.push(("memory.oom.group", "1".into()));
         }
-        set.extend(limits.pids_max.filter(|_| has("pids")).map(|max| ("pids.max", max.to_string())));
-        set.extend(limits.cpu_weight.filter(|_| has("cpu")).map(|weight| ("cpu.weight", weight.to_string())));
-        set.into_iter().try_for_each(|(file, value)| fs::write(leaf.dir.join(file), value))
+        settings.extend(limits.pids_max.filter(|_| has_controller("pids")).map(|max| ("pids.max", max.to_string())));
+        settings.extend(limits.cpu_weight.filter(|_| has_controller("cpu")).map(|weight| ("cpu.weight", weight.to_string())));
+        settings.into_iter().try_for_each(|(file, value)| fs::write(leaf.dir.join(file), value))
     }
 }
 
@@ -172,19 +172,19 @@ pub struct Leaf {
 
 impl Leaf {
     /// Number of processes in the leaf, without zombies.
-    pub fn processes(&self) -> usize {
+    pub fn process_count(&self) -> usize {
         fs::read_to_string(self.dir.join("cgroup.procs")).map_or(0, |text| text.lines().count())
     }
 
     /// Whether this process is in the leaf.
-    pub fn holds(&self, pid: u32) -> bool {
+    pub fn contains(&self, pid: u32) -> bool {
         let text = fs::read_to_string(self.dir.join("cgroup.procs")).unwrap_or_default();
         text.lines().any(|line| line.parse() == Ok(pid))
     }
 
     /// Whether any process is in the leaf or below it.
-    pub fn populated(&self) -> bool {
-        count(&self.dir.join("cgroup.events"), "populated") > 0
+    pub fn is_populated(&self) -> bool {
+        read_counter(&self.dir.join("cgroup.events"), "populated") > 0
     }
 
     /// Kills all processes in the leaf.
@@ -196,21 +196,21 @@ impl Leaf {
     ///
     /// # Errors
     /// The kernel refuses, or a process does not end.
-    pub fn empty(&self) -> io::Result<bool> {
-        let populated = self.populated();
-        if populated {
+    pub fn kill_and_remove(&self) -> io::Result<bool> {
+        let was_populated = self.is_populated();
+        if was_populated {
             self.kill()?;
-            let until = Instant::now() + LEAF_EMPTY_WAIT;
-            while self.populated() && Instant::now() < until {
-                std::thread::park_timeout(LEAF_EMPTY_WAIT / 500);
+            let deadline = Instant::now() + CGROUP_EMPTY_TIMEOUT;
+            while self.is_populated() && Instant::now() < deadline {
+                std::thread::park_timeout(CGROUP_EMPTY_TIMEOUT / 500);
             }
         }
-        self.remove().map(|()| populated)
+        self.remove().map(|()| was_populated)
     }
 
     /// Number of processes in the leaf that the kernel killed because memory ran out.
     pub fn oom_kills(&self) -> u64 {
-        count(&self.dir.join("memory.events"), "oom_kill")
+        read_counter(&self.dir.join("memory.events"), "oom_kill")
     }
 
     /// Removes the leaf. A leaf that does not exist is not an error.
@@ -218,17 +218,17 @@ impl Leaf {
     /// # Errors
     /// A process is in the leaf.
     pub fn remove(&self) -> io::Result<()> {
-        removed(fs::remove_dir(&self.dir))
+        ignore_not_found(fs::remove_dir(&self.dir))
     }
 }
 
 /// Words of a kernel file. Empty if it cannot be read.
-pub(crate) fn words(path: &Path) -> Vec<String> {
+pub(crate) fn read_words(path: &Path) -> Vec<String> {
     fs::read_to_string(path).unwrap_or_default().split_whitespace().map(str::to_owned).collect()
 }
 
 /// Value of a key in a kernel file. 0 if it is missing.
-fn count(path: &Path, key: &str) -> u64 {
+fn read_counter(path: &Path, key: &str) -> u64 {
     let text = fs::read_to_string(path).unwrap_or_default();
     text.lines().find_map(|l| l.strip_prefix(key)?.strip_prefix(' ')?.parse().ok()).unwrap_or(0)
 }
@@ -238,32 +238,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn row_79_a_missing_tree_is_named() {
-        assert_eq!(Cgroups::open(&Choice::Off).unwrap_err(), "switched off");
+    fn row_79_missing_cgroup_tree_is_reported() {
+        assert_eq!(Cgroups::open(&CgroupMode::Off).unwrap_err(), "switched off");
         let dir = tempfile::tempdir().unwrap();
-        let error = Cgroups::open(&Choice::Dir(dir.path().into())).unwrap_err();
+        let error = Cgroups::open(&CgroupMode::Dir(dir.path().into())).unwrap_err();
         assert!(error.contains("is not a group of version 2"), "{error}");
-        assert_eq!((Choice::parse("auto"), Choice::parse("/x")), (Choice::Auto, Choice::Dir("/x".into())));
+        assert_eq!((CgroupMode::parse("auto"), CgroupMode::parse("/x")), (CgroupMode::Auto, CgroupMode::Dir("/x".into())));
     }
 
     #[test]
-    fn a_folder_that_is_to_be_made_gets_the_controllers_above_it() {
+    fn probe_uses_controllers_of_existing_ancestor() {
         let dir = tempfile::tempdir().unwrap();
-        let deep = dir.path().join("cgroup wukongim/a");
-        assert!(Cgroups::possible(&Choice::Dir(deep.clone())).unwrap_err().contains("cannot be written"), "no group");
+        let nested = dir.path().join("cgroup wukongim/a");
+        assert!(Cgroups::probe(&CgroupMode::Dir(nested.clone())).unwrap_err().contains("cannot be written"), "no group");
         fs::write(dir.path().join("cgroup.procs"), "").unwrap();
         fs::write(dir.path().join("cgroup.controllers"), "cpu memory\n").unwrap();
-        let found = Cgroups::possible(&Choice::Dir(deep.clone())).unwrap();
-        assert_eq!(found, (deep, vec!["cpu".to_owned(), "memory".to_owned()]));
+        let found = Cgroups::probe(&CgroupMode::Dir(nested.clone())).unwrap();
+        assert_eq!(found, (nested, vec!["cpu".to_owned(), "memory".to_owned()]));
     }
 
     #[test]
-    fn row_6_kills_for_memory_are_counted() {
+    fn row_6_oom_kills_are_counted() {
         let dir = tempfile::tempdir().unwrap();
         let leaf = Leaf { dir: dir.path().into() };
-        assert_eq!((leaf.oom_kills(), leaf.populated()), (0, false));
+        assert_eq!((leaf.oom_kills(), leaf.is_populated()), (0, false));
         fs::write(dir.path().join("memory.events"), "low 0\nhigh 3\nmax 9\noom 2\noom_kill 4\noom_group_kill 1\n").unwrap();
         fs::write(dir.path().join("cgroup.events"), "populated 1\nfrozen 0\n").unwrap();
-        assert_eq!((leaf.oom_kills(), leaf.populated()), (4, true));
+        assert_eq!((leaf.oom_kills(), leaf.is_populated()), (4, true));
     }
 }

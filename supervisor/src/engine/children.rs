@@ -14,20 +14,20 @@ use wk_config::LivenessPolicy;
 use wk_proto::lifecycle::v1::ReexecRequest;
 use wk_types::{Daemon, InstanceName};
 
-use super::{FactSender, Msg, calls, proc};
+use super::{Msg, ProcessEventSender, daemon_calls, proc};
 use crate::config::Config;
 use crate::engine::cgroup::Cgroups;
+use crate::engine::health::{self, LivenessSchedule};
 use crate::engine::process::Process;
-use crate::engine::ready::{self, Rounds};
-use crate::limits::KILL_GRACE;
 use crate::metrics::Counters;
-use crate::observe::logs::Position;
-use crate::table::{EndStep, Fact};
+use crate::observe::logs::LogPosition;
+use crate::resource_limits::KILL_GRACE;
+use crate::table::{ProcessEvent, TerminationStep};
 use crate::takeover::adopt::WatchedProcess;
 use crate::takeover::orphans;
 
-/// Pause between two checks for processes that a dead process left behind.
-const LOOK: Duration = Duration::from_millis(1);
+/// Interval between two checks for processes that a dead process left behind.
+const LEFTOVER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A child process, and the tasks that watch it. Both are dropped together.
 #[derive(Debug)]
@@ -39,20 +39,20 @@ struct Child {
     channel: Channel,
     tasks: JoinSet<()>,
     /// Time at which the child ended. Only set while the processes that it left behind are being killed.
-    ended: Option<Instant>,
+    exited_at: Option<Instant>,
 }
 
 /// All child processes. Each start of an instance is a *generation*. Calls that name an older generation do nothing.
 #[derive(Debug)]
 pub(super) struct Children {
-    all: BTreeMap<InstanceName, Child>,
+    by_name: BTreeMap<InstanceName, Child>,
     /// For each instance, the log position at which the lines of its last process begin. `None`: they are in another log file.
-    log_begins: BTreeMap<InstanceName, Option<Position>>,
-    engine: mpsc::Sender<Msg>,
+    log_starts: BTreeMap<InstanceName, Option<LogPosition>>,
+    engine_tx: mpsc::Sender<Msg>,
     /// Policies of the liveness checks, by daemon.
     liveness: watch::Sender<BTreeMap<Daemon, LivenessPolicy>>,
     /// Start of the first period of the liveness checks.
-    zero: Instant,
+    clock_origin: Instant,
     quiesce: JoinSet<()>,
     /// Control groups of the instances, if they can be used.
     cgroups: Option<Cgroups>,
@@ -62,30 +62,40 @@ pub(super) struct Children {
 impl Children {
     pub(super) fn new(
         config: &Config,
-        engine: mpsc::Sender<Msg>,
-        zero: Instant,
+        engine_tx: mpsc::Sender<Msg>,
+        clock_origin: Instant,
         cgroups: Option<Cgroups>,
         counters: Arc<Counters>,
     ) -> Self {
         let liveness = watch::Sender::new(config.spec.liveness());
-        Self { all: BTreeMap::new(), log_begins: BTreeMap::new(), engine, liveness, zero, quiesce: JoinSet::new(), cgroups, counters }
+        Self {
+            by_name: BTreeMap::new(),
+            log_starts: BTreeMap::new(),
+            engine_tx,
+            liveness,
+            clock_origin,
+            quiesce: JoinSet::new(),
+            cgroups,
+            counters,
+        }
     }
 
-    /// Adds a process and starts all tasks that watch it. `up`: it has answered health checks before.
-    pub(super) fn watch(&mut self, config: &Config, found: WatchedProcess, up: bool) {
-        let WatchedProcess { marker, pid, start_time, process, .. } = found;
+    /// Adds a process and starts all tasks that watch it. `was_up`: it has answered health checks before.
+    pub(super) fn watch(&mut self, config: &Config, watched: WatchedProcess, was_up: bool) {
+        let WatchedProcess { marker, pid, start_time, process, .. } = watched;
         let (name, generation) = (marker.name, marker.generation);
-        let (health, _) = config.sockets(name, generation);
-        let channel = wk_rpc::dial::dial_lazy_with(health, ready::DIAL);
-        let facts = FactSender { tx: self.engine.clone(), name, generation };
-        let leaf = self.cgroups.as_ref().map(|c| c.leaf(name)).filter(|leaf| leaf.holds(pid));
-        let process = process.within(leaf);
+        let (health, _) = config.socket_paths(name, generation);
+        let channel = wk_rpc::dial::dial_lazy_with(health, health::DIAL_OPTIONS);
+        let event_tx = ProcessEventSender { tx: self.engine_tx.clone(), name, generation };
+        let leaf = self.cgroups.as_ref().map(|c| c.leaf(name)).filter(|leaf| leaf.contains(pid));
+        let process = process.with_cgroup(leaf);
         let mut tasks = JoinSet::new();
-        tasks.spawn(ready::watch(channel.clone(), marker.identity(), facts.clone(), pid, up));
-        let rounds = Rounds { zero: self.zero.into(), daemon: name.daemon, how: self.liveness.subscribe() };
-        tasks.spawn(ready::live(channel.clone(), facts, pid, rounds, self.counters.clone()));
-        tasks.spawn(watch_end(process.clone(), self.engine.clone(), name, generation));
-        self.all.insert(name, Child { generation, process, start_time, channel, tasks, ended: None });
+        tasks.spawn(health::watch_readiness(channel.clone(), marker.identity(), event_tx.clone(), pid, was_up));
+        let schedule =
+            LivenessSchedule { clock_origin: self.clock_origin.into(), daemon: name.daemon, policies: self.liveness.subscribe() };
+        tasks.spawn(health::run_liveness_checks(channel.clone(), event_tx, pid, schedule, self.counters.clone()));
+        tasks.spawn(watch_exit(process.clone(), self.engine_tx.clone(), name, generation));
+        self.by_name.insert(name, Child { generation, process, start_time, channel, tasks, exited_at: None });
     }
 
     /// Applies changed policies of the liveness checks.
@@ -94,52 +104,52 @@ impl Children {
     }
 
     fn get(&mut self, name: InstanceName, generation: u64) -> Option<&mut Child> {
-        self.all.get_mut(&name).filter(|child| child.generation == generation)
+        self.by_name.get_mut(&name).filter(|child| child.generation == generation)
     }
 
     /// Makes a call to a child. The task ends with the process.
-    fn call<F>(&mut self, name: InstanceName, generation: u64, call: impl FnOnce(&Child, FactSender) -> F)
+    fn call<F>(&mut self, name: InstanceName, generation: u64, call: impl FnOnce(&Child, ProcessEventSender) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let facts = FactSender { tx: self.engine.clone(), name, generation };
+        let event_tx = ProcessEventSender { tx: self.engine_tx.clone(), name, generation };
         if let Some(child) = self.get(name, generation) {
-            let answered = call(child, facts);
-            child.tasks.spawn(answered);
+            let future = call(child, event_tx);
+            child.tasks.spawn(future);
         }
     }
 
     pub(super) fn activate(&mut self, name: InstanceName, generation: u64) {
-        self.call(name, generation, |child, facts| calls::activate(child.channel.clone(), facts));
+        self.call(name, generation, |child, event_tx| daemon_calls::activate(child.channel.clone(), event_tx));
     }
 
     pub(super) fn admit(&mut self, name: InstanceName, generation: u64) {
-        self.call(name, generation, |child, _| calls::admit(child.channel.clone()));
+        self.call(name, generation, |child, _| daemon_calls::admit(child.channel.clone()));
     }
 
     pub(super) fn probe(&mut self, name: InstanceName, generation: u64) {
-        self.call(name, generation, |child, facts| ready::probe(child.channel.clone(), facts, child.process.number()));
+        self.call(name, generation, |child, event_tx| health::probe(child.channel.clone(), event_tx, child.process.pid()));
     }
 
-    /// Exchanges the program inside the process. `reads`: fingerprint of the configuration that the new program gets.
-    pub(super) fn exchange(&mut self, name: InstanceName, generation: u64, request: ReexecRequest, reads: u64) {
-        self.call(name, generation, |child, facts| calls::exchange(child.channel.clone(), request, reads, facts));
+    /// Runs a new program inside the process. `config_fingerprint`: fingerprint of the configuration that the new program gets.
+    pub(super) fn reexec(&mut self, name: InstanceName, generation: u64, request: ReexecRequest, config_fingerprint: u64) {
+        self.call(name, generation, |child, event_tx| daemon_calls::reexec(child.channel.clone(), request, config_fingerprint, event_tx));
     }
 
     /// Makes all processes of these daemons read their certificate again.
-    pub(super) fn reread(&mut self, daemons: &BTreeSet<Daemon>) {
-        for (_, child) in self.all.iter_mut().filter(|(name, _)| daemons.contains(&name.daemon)) {
-            child.tasks.spawn(calls::reread(child.channel.clone()));
+    pub(super) fn reload_certificates(&mut self, daemons: &BTreeSet<Daemon>) {
+        for (_, child) in self.by_name.iter_mut().filter(|(name, _)| daemons.contains(&name.daemon)) {
+            child.tasks.spawn(daemon_calls::reload_certificate(child.channel.clone()));
         }
     }
 
     /// Quiesces all daemons for operation `op`.
     pub(super) fn quiesce(&mut self, op: u64, deadline: Duration) {
-        let daemons = self.all.iter().map(|(name, child)| (*name, child.channel.clone())).collect();
-        let engine = self.engine.clone();
+        let daemons = self.by_name.iter().map(|(name, child)| (*name, child.channel.clone())).collect();
+        let engine_tx = self.engine_tx.clone();
         let send = move |report, done| {
-            let engine = engine.clone();
-            async move { engine.send(Msg::Quiesced(op, report, done)).await.unwrap_or_default() }
+            let engine_tx = engine_tx.clone();
+            async move { engine_tx.send(Msg::QuiesceReport(op, report, done)).await.unwrap_or_default() }
         };
         self.quiesce.spawn(wk_ctl::quiesce::run(daemons, deadline, send));
     }
@@ -149,85 +159,85 @@ impl Children {
     }
 
     /// Sends the signal of this step.
-    pub(super) fn signal(&mut self, name: InstanceName, generation: u64, step: EndStep) {
+    pub(super) fn signal(&mut self, name: InstanceName, generation: u64, step: TerminationStep) {
         if let Some(Err(err)) = self.get(name, generation).map(|child| child.process.signal(step)) {
             tracing::error!(%name, ?step, %err, "signal not sent");
         }
     }
 
     /// Sends a signal for an operator. `None`: the instance has no process.
-    pub(super) fn deliver(&self, name: InstanceName, signal: i32) -> Option<io::Result<()>> {
-        self.all.get(&name).map(|child| child.process.deliver(signal))
+    pub(super) fn send_raw_signal(&self, name: InstanceName, signal: i32) -> Option<io::Result<()>> {
+        self.by_name.get(&name).map(|child| child.process.send_raw_signal(signal))
     }
 
     /// Handles the end of a process, and kills those that it left behind. The instance can only be started again when all of them are gone.
-    /// `known` returns whether the engine itself started a process. Returns the fact for the table, if there is a new one.
-    pub(super) fn end(&mut self, name: InstanceName, generation: u64, known: impl Fn(u32) -> bool) -> Option<Fact> {
-        let engine = self.engine.clone();
+    /// `is_known` returns whether the engine itself started a process. Returns the event for the table, if there is a new one.
+    pub(super) fn handle_exit(&mut self, name: InstanceName, generation: u64, is_known: impl Fn(u32) -> bool) -> Option<ProcessEvent> {
+        let engine_tx = self.engine_tx.clone();
         let child = self.get(name, generation)?;
-        let left = child.process.clear(|| orphans::strangers(known));
-        let first = child.ended.is_none();
-        let since = *child.ended.get_or_insert_with(Instant::now);
-        if left > 0 && since.elapsed() < KILL_GRACE {
+        let leftovers = child.process.kill_leftovers(|| orphans::unknown_children(is_known));
+        let is_first_check = child.exited_at.is_none();
+        let exited_at = *child.exited_at.get_or_insert_with(Instant::now);
+        if leftovers > 0 && exited_at.elapsed() < KILL_GRACE {
             child.tasks.spawn(async move {
-                tokio::time::sleep(LOOK).await;
-                engine.send(Msg::Ended(name, generation)).await.unwrap_or_default();
+                tokio::time::sleep(LEFTOVER_POLL_INTERVAL).await;
+                engine_tx.send(Msg::ProcessExited(name, generation)).await.unwrap_or_default();
             });
-            return first.then_some(Fact::LeftBehind);
+            return is_first_check.then_some(ProcessEvent::LeftoversKilled);
         }
-        if left > 0 {
-            tracing::error!(%name, left, "left behind and not killable");
+        if leftovers > 0 {
+            tracing::error!(%name, leftovers, "left behind and not killable");
         }
-        self.all.remove(&name).map(|child| Fact::Exited(child.process.exit()))
+        self.by_name.remove(&name).map(|child| ProcessEvent::Exited(child.process.reap()))
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.by_name.is_empty()
     }
 
     pub(super) fn pids(&self) -> impl Iterator<Item = u32> {
-        self.all.values().map(|child| child.process.number())
+        self.by_name.values().map(|child| child.process.pid())
     }
 
     pub(super) fn pid(&self, name: InstanceName) -> Option<u32> {
-        self.all.get(&name).map(|child| child.process.number())
+        self.by_name.get(&name).map(|child| child.process.pid())
     }
 
     pub(super) fn pidfds(&self) -> impl Iterator<Item = (InstanceName, BorrowedFd<'_>)> {
-        self.all.iter().map(|(name, child)| (*name, child.process.pidfd()))
+        self.by_name.iter().map(|(name, child)| (*name, child.process.pidfd()))
     }
 
     /// Present generation of an instance. 0: it has no process.
     pub(super) fn generation(&self, name: InstanceName) -> u64 {
-        self.all.get(&name).map_or(0, |child| child.generation)
+        self.by_name.get(&name).map_or(0, |child| child.generation)
     }
 
     /// Generations whose process was stopped by a signal.
-    pub(super) fn halted(&self) -> Vec<(InstanceName, u64)> {
-        self.all.iter().filter(|(_, child)| child.process.halted()).map(|(name, child)| (*name, child.generation)).collect()
+    pub(super) fn stopped_by_signal(&self) -> Vec<(InstanceName, u64)> {
+        self.by_name.iter().filter(|(_, child)| child.process.was_stopped()).map(|(name, child)| (*name, child.generation)).collect()
     }
 
     /// Reads the start times of new processes. This is slow, so do not call it between two spawns. It also works for a process that has
     /// ended, because that process is not reaped yet.
     pub(super) fn read_start_times(&mut self) {
-        for child in self.all.values_mut().filter(|child| child.start_time == 0) {
-            child.start_time = proc::stat(child.process.number()).map_or(0, |stat| stat.starttime);
+        for child in self.by_name.values_mut().filter(|child| child.start_time == 0) {
+            child.start_time = proc::stat(child.process.pid()).map_or(0, |stat| stat.starttime);
         }
     }
 
     /// Start time of a process, in clock ticks since boot. 0: it is not known.
     pub(super) fn start_time(&self, name: InstanceName) -> u64 {
-        self.all.get(&name).map_or(0, |child| child.start_time)
+        self.by_name.get(&name).map_or(0, |child| child.start_time)
     }
 
     /// Records where the log of a new generation begins. `None`: it has written nothing, or into another log file.
-    pub(super) fn log_begins(&mut self, name: InstanceName, at: Option<Position>) {
-        self.log_begins.insert(name, at);
+    pub(super) fn set_log_start(&mut self, name: InstanceName, position: Option<LogPosition>) {
+        self.log_starts.insert(name, position);
     }
 
     /// Position in the log at which the lines of the last generation begin. If the position is not known, returns the start of the log.
-    pub(super) fn log_from(&self, name: InstanceName) -> Option<Position> {
-        self.log_begins.get(&name).copied().unwrap_or(Some(Position::default()))
+    pub(super) fn log_start(&self, name: InstanceName) -> Option<LogPosition> {
+        self.log_starts.get(&name).copied().unwrap_or(Some(LogPosition::default()))
     }
 
     pub(super) fn cgroups(&self) -> Option<&Cgroups> {
@@ -235,20 +245,20 @@ impl Children {
     }
 
     /// Sets the limits of an adopted process again, if they were lost with the earlier supervisor.
-    pub(super) fn renew_limits(&self, config: &Config, name: InstanceName) {
+    pub(super) fn restore_limits(&self, config: &Config, name: InstanceName) {
         let (Some(cgroups), Some(spec)) = (&self.cgroups, config.spec.daemons.get(&name.daemon)) else { return };
         let leaf = cgroups.leaf(name);
-        if let Some(Err(err)) = leaf.populated().then(|| cgroups.renew(&leaf, &spec.policy)) {
+        if let Some(Err(err)) = leaf.is_populated().then(|| cgroups.restore_limits(&leaf, &spec.policy)) {
             tracing::warn!(%name, %err, "limits of an adopted process not set");
         }
     }
 
     /// Kills processes that dead daemons left in their control groups, and returns these daemons. Such a process may have removed the marker
     /// from its environment, and then the control group is the only place to find it.
-    pub(super) fn empty_cgroups(&self) -> Vec<InstanceName> {
-        let leaves = self.cgroups.iter().flat_map(Cgroups::leaves).filter(|(name, _)| !self.all.contains_key(name));
+    pub(super) fn clear_stale_cgroups(&self) -> Vec<InstanceName> {
+        let leaves = self.cgroups.iter().flat_map(Cgroups::leaves).filter(|(name, _)| !self.by_name.contains_key(name));
         let emptied = leaves.filter(|(name, leaf)| {
-            let emptied = leaf.empty();
+            let emptied = leaf.kill_and_remove();
             emptied.inspect_err(|err| tracing::error!(%name, %err, "control group of a dead daemon not emptied")).unwrap_or(false)
         });
         emptied.map(|(name, _)| name).collect()
@@ -256,9 +266,9 @@ impl Children {
 }
 
 /// Reports the end of a process.
-async fn watch_end(process: Process, engine: mpsc::Sender<Msg>, name: InstanceName, generation: u64) {
-    match process.ended().await {
-        Ok(()) => engine.send(Msg::Ended(name, generation)).await.unwrap_or_default(),
+async fn watch_exit(process: Process, engine_tx: mpsc::Sender<Msg>, name: InstanceName, generation: u64) {
+    match process.wait_for_exit().await {
+        Ok(()) => engine_tx.send(Msg::ProcessExited(name, generation)).await.unwrap_or_default(),
         Err(err) => tracing::error!(%name, %err, "the end of this process cannot be watched"),
     }
 }

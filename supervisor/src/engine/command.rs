@@ -8,181 +8,188 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::{Exit, InstanceName};
 
 use super::{Engine, Msg};
+use crate::config_diff::parse_values;
 use crate::control::roles::Actor;
-use crate::observe::events::Cause;
-use crate::observe::logs::Position;
-use crate::reload::values;
-use crate::table::cause::Sent;
-use crate::table::plan::Experience;
-use crate::table::{InstanceView, Kind, Refusal, Request};
+use crate::observe::events::EventCause;
+use crate::observe::logs::LogPosition;
+use crate::table::cause::SentSignal;
+use crate::table::plan::StartEstimates;
+use crate::table::{InstanceView, OpKind, Refusal, Request};
 
 /// SIGKILL, which no process survives.
-const KILL: i32 = 9;
+const SIGKILL: i32 = 9;
 
 /// Command for single instances.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mark {
+pub enum InstanceCommand {
     /// Put the instance on hold: do not restart it, and do not kill it if it hangs.
     Hold,
     /// End the hold.
     Unhold,
     /// Reset its crash history.
     Reset,
-    /// Send a signal. After SIGKILL, the instance is restarted after this time. `None`: after the same pause as for a crash.
+    /// Send a signal. After SIGKILL, the instance is restarted after this time. `None`: after the same delay as for a crash.
     Signal(i32, Option<Duration>),
 }
 
 /// Explanation of an instance's state.
 #[derive(Debug, Clone)]
-pub struct Why {
+pub struct Explanation {
     /// Chain of causes: the instance, the one that it waits for, and so on to the root cause.
     pub chain: Vec<InstanceView>,
     /// Time since the last generation ended.
-    pub last_end_ago: Option<Duration>,
+    pub last_exit_age: Option<Duration>,
     /// Log position at which the lines of the instance's last process begin. `None`: they are in another log file.
-    pub log_from: Option<Position>,
-    /// Present settings for its restart pauses.
+    pub log_start: Option<LogPosition>,
+    /// Present settings for its restart delays.
     pub backoff: BackoffPolicy,
 }
 
 impl Engine {
     /// Starts or joins an operation. Returns its events until its end, or a refusal.
-    pub(crate) fn operate(&mut self, request: Request, actor: &Actor) -> Result<mpsc::Receiver<pb::OpEvent>, Refusal> {
-        let cancels = request.asked.cancel_on_disconnect;
-        self.begin_for(request, Some(actor)).and_then(|id| self.listen(id, cancels))
+    pub(crate) fn begin_and_subscribe(&mut self, request: Request, actor: &Actor) -> Result<mpsc::Receiver<pb::OpEvent>, Refusal> {
+        let cancel_on_disconnect = request.params.cancel_on_disconnect;
+        self.begin_op_as(request, Some(actor)).and_then(|id| self.subscribe_op(id, cancel_on_disconnect))
     }
 
     /// Steps that an operation would take.
     pub(crate) fn plan(&self, request: &Request) -> Result<pb::PlanReply, Refusal> {
-        let plan = self.table.plan(request, &Experience::of(self.starts.all()))?;
-        let disconnects = self.table.disconnects(request, &values(&self.config.json)).unwrap_or_default();
+        let plan = self.table.plan(request, &StartEstimates::from_history(self.start_history.timings()))?;
+        let disconnects = self.table.disconnect_reason(request, &parse_values(&self.config.json)).unwrap_or_default();
         Ok(pb::PlanReply { disconnects: Some(disconnects.to_owned()), ..plan })
     }
 
     /// Cancels an operation. Returns a text that says what happens now.
     pub(crate) fn cancel(&mut self, op: u64, actor: &Actor) -> Result<String, Refusal> {
-        let done = self.table.cancel(self.now(), op, &actor.to_string());
-        if let Ok(text) = &done {
-            self.event(Some(actor), "command", Cause::Command, None, format!("operation {op} cancelled: {text}"));
+        let result = self.table.cancel(self.now(), op, &actor.to_string());
+        if let Ok(text) = &result {
+            self.record_event(Some(actor), "command", EventCause::Command, None, format!("operation {op} cancelled: {text}"));
         }
-        done
+        result
     }
 
     /// Handles a report that a connection between daemons makes no progress: probes the process at its other end.
-    pub(crate) fn stall(&mut self, name: InstanceName, incarnation: u64) {
+    pub(crate) fn on_stall_report(&mut self, name: InstanceName, incarnation: u64) {
         self.counters.stalls.inc();
-        self.table.stall(name, incarnation);
+        self.table.on_stall_report(name, incarnation);
     }
 
     /// Records that a process has applied the node table of this epoch.
-    pub(crate) fn epoch_acked(&mut self, name: InstanceName, incarnation: u64, epoch: u64) {
+    pub(crate) fn on_epoch_ack(&mut self, name: InstanceName, incarnation: u64, epoch: u64) {
         self.table.ack_epoch(name, incarnation, epoch);
     }
 
     /// Past and future events of an operation.
-    pub(crate) fn listen(&mut self, op: u64, cancel_on_disconnect: bool) -> Result<mpsc::Receiver<pb::OpEvent>, Refusal> {
+    pub(crate) fn subscribe_op(&mut self, op: u64, cancel_on_disconnect: bool) -> Result<mpsc::Receiver<pb::OpEvent>, Refusal> {
         let (tx, rx) =
-            self.operations.listen(op).ok_or_else(|| Refusal::new(Exit::Unknown, format!("operation {op} is not known (any more)")))?;
+            self.operations.subscribe(op).ok_or_else(|| Refusal::new(Exit::NotFound, format!("operation {op} is not known (any more)")))?;
         if cancel_on_disconnect {
-            self.tasks.run(async move {
+            self.tasks.spawn(async move {
                 tx.closed().await;
-                Msg::CallerLeft(op)
+                Msg::CallerDisconnected(op)
             });
         }
         Ok(rx)
     }
 
     /// Cancels an operation whose caller has disconnected (`--cancel-on-disconnect`).
-    pub(super) fn caller_left(&mut self, op: u64) {
+    pub(super) fn on_caller_disconnect(&mut self, op: u64) {
         if let Ok(text) = self.table.cancel(self.now(), op, "the end of its caller") {
-            self.event(None, "command", Cause::Command, None, format!("operation {op} cancelled, its caller has left: {text}"));
+            self.record_event(None, "command", EventCause::Command, None, format!("operation {op} cancelled, its caller has left: {text}"));
         }
     }
 
-    pub(super) fn begin(&mut self, request: Request) -> Result<u64, Refusal> {
-        self.begin_for(request, None)
+    pub(super) fn begin_op(&mut self, request: Request) -> Result<u64, Refusal> {
+        self.begin_op_as(request, None)
     }
 
-    fn begin_for(&mut self, request: Request, actor: Option<&Actor>) -> Result<u64, Refusal> {
+    fn begin_op_as(&mut self, request: Request, actor: Option<&Actor>) -> Result<u64, Refusal> {
         // A retry of a finished operation gets the same result, and the work is not repeated.
-        if let Some(id) = self.operations.by_key(&request.asked.idempotency_key) {
+        if let Some(id) = self.operations.find_by_idempotency_key(&request.params.idempotency_key) {
             return Ok(id);
         }
-        if self.leaving.has_begun() && request.kind != Kind::Stop {
+        if self.shutdown.has_started() && request.kind != OpKind::Stop {
             return Err(Refusal::new(Exit::Temporary, "the supervisor is ending"));
         }
-        if let Kind::Scale(daemon, slots) = request.kind {
-            self.afford(daemon, slots)?;
+        if let OpKind::Scale(daemon, slots) = request.kind {
+            self.check_fd_budget(daemon, slots)?;
         }
-        for (daemon, slots) in self.table.surge_need(&request) {
-            self.afford(daemon, slots)?;
+        for (daemon, slots) in self.table.required_surge_slots(&request) {
+            self.check_fd_budget(daemon, slots)?;
         }
-        if request.kind == Kind::Start {
-            let opened = self.ports.open(&self.config.public, &mut self.notifier);
+        if request.kind == OpKind::Start {
+            let opened = self.ports.open(&self.config.public_addrs, &mut self.notifier);
             opened.map_err(|e| Refusal::new(Exit::RolledBack, format!("start failed: {e}; nothing was started")))?;
         }
-        let id = self.table.begin(self.now(), request.clone())?;
-        if request.kind == Kind::Stop && request.asked.supervisor_too {
-            self.leaving.begin();
+        let id = self.table.begin_op(self.now(), request.clone())?;
+        if request.kind == OpKind::Stop && request.params.supervisor_too {
+            self.shutdown.begin();
         }
         if self.operations.request(id).is_none() {
-            self.operations.open(id, &request, actor);
-            let what = match request.kind {
-                Kind::Scale(daemon, slots) => format!("{daemon}={slots}"),
-                _ if request.asked.names.is_empty() => "everything".to_owned(),
-                _ => request.asked.names.join(", "),
+            self.operations.insert(id, &request, actor);
+            let targets = match request.kind {
+                OpKind::Scale(daemon, slots) => format!("{daemon}={slots}"),
+                _ if request.params.names.is_empty() => "everything".to_owned(),
+                _ => request.params.names.join(", "),
             };
-            let cause = Cause::of_op(request.kind);
-            self.event(actor, "operation", cause, None, format!("operation {id}: {} {what}", request.kind.name()));
+            let cause = EventCause::for_op(request.kind);
+            self.record_event(actor, "operation", cause, None, format!("operation {id}: {} {targets}", request.kind.name()));
         }
         Ok(id)
     }
 
     /// Holds, resets or signals instances. Returns a sentence that says what was done.
-    pub(crate) fn mark(&mut self, mark: Mark, names: &[String], actor: &Actor) -> Result<String, Refusal> {
-        let (done, word) = match mark {
-            Mark::Hold => (self.table.hold(names)?, "held"),
-            Mark::Unhold => (self.table.unhold(names)?, "no longer held"),
-            Mark::Reset => (self.table.reset(names)?, "reset"),
-            Mark::Signal(signal, back_after) => (self.send_signal(names, Sent { signal, by: actor.to_string() }, back_after)?, "signalled"),
+    pub(crate) fn run_instance_command(&mut self, command: InstanceCommand, names: &[String], actor: &Actor) -> Result<String, Refusal> {
+        let (affected, verb) = match command {
+            InstanceCommand::Hold => (self.table.hold(names)?, "held"),
+            InstanceCommand::Unhold => (self.table.unhold(names)?, "no longer held"),
+            InstanceCommand::Reset => (self.table.reset(names)?, "reset"),
+            InstanceCommand::Signal(signal, restart_delay) => {
+                (self.send_signal(names, SentSignal { signal, sender: actor.to_string() }, restart_delay)?, "signalled")
+            }
         };
-        for name in &done {
-            let text = match mark {
-                Mark::Signal(signal, _) => format!("signal {signal} sent"),
-                _ => word.to_owned(),
+        for name in &affected {
+            let text = match command {
+                InstanceCommand::Signal(signal, _) => format!("signal {signal} sent"),
+                _ => verb.to_owned(),
             };
-            self.event(Some(actor), "command", Cause::Command, Some(*name), text);
+            self.record_event(Some(actor), "command", EventCause::Command, Some(*name), text);
         }
-        // Publish first, so that a caller that asks for the status after the answer sees the change.
+        // Publish first, so that a caller that asks for the status after the response sees the change.
         self.publish();
-        let list: Vec<String> = done.iter().map(ToString::to_string).collect();
-        Ok(if list.is_empty() { format!("nothing was to be {word}") } else { format!("{word}: {}", list.join(", ")) })
+        let list: Vec<String> = affected.iter().map(ToString::to_string).collect();
+        Ok(if list.is_empty() { format!("nothing was to be {verb}") } else { format!("{verb}: {}", list.join(", ")) })
     }
 
-    fn send_signal(&mut self, names: &[String], sent: Sent, back_after: Option<Duration>) -> Result<Vec<InstanceName>, Refusal> {
-        let (found, back_after) = (self.table.resolve(names)?, back_after.filter(|_| sent.signal == KILL));
-        if back_after.is_some() {
-            self.table.come_back(&found)?;
+    fn send_signal(
+        &mut self,
+        names: &[String],
+        sent_signal: SentSignal,
+        restart_delay: Option<Duration>,
+    ) -> Result<Vec<InstanceName>, Refusal> {
+        let (found, restart_delay) = (self.table.resolve(names)?, restart_delay.filter(|_| sent_signal.signal == SIGKILL));
+        if restart_delay.is_some() {
+            self.table.check_restartable(&found)?;
         }
-        let mut done = Vec::new();
+        let mut signalled = Vec::new();
         for name in found {
-            let Some(delivered) = self.children.deliver(name, sent.signal) else { continue };
+            let Some(delivered) = self.children.send_raw_signal(name, sent_signal.signal) else { continue };
             delivered.map_err(|e| Refusal::new(Exit::Bug, format!("{name}: {e}")))?;
-            self.table.signalled(name, sent.clone());
-            if let Some(back_after) = back_after {
-                self.table.kill(name, back_after);
+            self.table.record_signal(name, sent_signal.clone());
+            if let Some(restart_delay) = restart_delay {
+                self.table.record_kill(name, restart_delay);
             }
-            done.push(name);
+            signalled.push(name);
         }
-        if done.is_empty() { Err(Refusal::new(Exit::NothingRuns, "none of them has a process")) } else { Ok(done) }
+        if signalled.is_empty() { Err(Refusal::new(Exit::NotRunning, "none of them has a process")) } else { Ok(signalled) }
     }
 
     /// Explains the state of an instance. `None`: it does not exist.
-    pub(crate) fn why(&self, name: InstanceName) -> Option<Why> {
+    pub(crate) fn explain(&self, name: InstanceName) -> Option<Explanation> {
         let now = self.now();
-        let chain = self.table.chain(now, name);
-        let last_end_ago = chain.first()?.last_end.as_ref().map(|end| now.saturating_sub(end.at));
+        let chain = self.table.cause_chain(now, name);
+        let last_exit_age = chain.first()?.last_exit.as_ref().map(|end| now.saturating_sub(end.at));
         let backoff = self.config.spec.policy(name.daemon).backoff;
-        Some(Why { chain, last_end_ago, log_from: self.children.log_from(name), backoff })
+        Some(Explanation { chain, last_exit_age, log_start: self.children.log_start(name), backoff })
     }
 }

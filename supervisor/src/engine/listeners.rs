@@ -9,13 +9,13 @@ use wk_types::Daemon;
 
 use crate::config::PublicAddr;
 use crate::engine::proc;
-use crate::limits::LISTEN_BACKLOG;
-use crate::systemd::notify::Passed;
+use crate::resource_limits::LISTEN_BACKLOG;
+use crate::systemd::notify::PassedFds;
 use crate::takeover::adopt::socket_inode;
-use crate::takeover::ledger::ListenerRecord;
+use crate::takeover::process_registry::ListenerRecord;
 
 /// Copies of listeners, by name.
-pub type Copies = Vec<(&'static str, OwnedFd)>;
+pub type ListenerFds = Vec<(&'static str, OwnedFd)>;
 
 /// The open listeners of the node.
 #[derive(Debug, Default)]
@@ -26,17 +26,17 @@ pub struct Listeners {
 
 /// An address cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[error("{}: {} = {} cannot be used: {source}{}", .wanted.daemon, .wanted.key, .wanted.addr, holder_text(.holder))]
+#[error("{}: {} = {} cannot be used: {source}{}", .public_addr.daemon, .public_addr.key, .public_addr.addr, owner_text(.port_owner))]
 pub struct BindError {
-    pub wanted: PublicAddr,
+    pub public_addr: PublicAddr,
     #[source]
     pub source: io::Error,
     /// Process that uses the port, if it is known.
-    pub holder: Option<String>,
+    pub port_owner: Option<String>,
 }
 
-fn holder_text(holder: &Option<String>) -> String {
-    holder.as_ref().map_or_else(String::new, |h| format!(" (held by {h})"))
+fn owner_text(port_owner: &Option<String>) -> String {
+    port_owner.as_ref().map_or_else(String::new, |h| format!(" (held by {h})"))
 }
 
 impl Listeners {
@@ -44,21 +44,21 @@ impl Listeners {
     ///
     /// # Errors
     /// The first address that cannot be used, with its key and the process that holds it.
-    pub fn open(wanted: &[PublicAddr], passed: &mut Passed) -> Result<Self, BindError> {
-        Self::open_by(bind, wanted, passed)
+    pub fn open(addrs: &[PublicAddr], passed_fds: &mut PassedFds) -> Result<Self, BindError> {
+        Self::open_with(bind, addrs, passed_fds)
     }
 
-    fn open_by(
+    fn open_with(
         bind: impl Fn(SocketAddr) -> io::Result<TcpListener>,
-        wanted: &[PublicAddr],
-        passed: &mut Passed,
+        addrs: &[PublicAddr],
+        passed_fds: &mut PassedFds,
     ) -> Result<Self, BindError> {
-        let mut open = Vec::with_capacity(wanted.len());
-        for addr in wanted {
-            let ready = passed.listener(addr).map(|l| l.set_nonblocking(true).map(|()| l));
-            let listener = ready.unwrap_or_else(|| bind(addr.addr)).map_err(|source| {
-                let holder = (source.kind() == io::ErrorKind::AddrInUse).then(|| holder(addr.addr)).flatten();
-                BindError { wanted: *addr, source, holder }
+        let mut open = Vec::with_capacity(addrs.len());
+        for addr in addrs {
+            let inherited = passed_fds.take_listener(addr).map(|l| l.set_nonblocking(true).map(|()| l));
+            let listener = inherited.unwrap_or_else(|| bind(addr.addr)).map_err(|source| {
+                let port_owner = (source.kind() == io::ErrorKind::AddrInUse).then(|| port_owner(addr.addr)).flatten();
+                BindError { public_addr: *addr, source, port_owner }
             })?;
             open.push((*addr, Some(listener)));
         }
@@ -71,23 +71,26 @@ impl Listeners {
     ///
     /// # Errors
     /// The first address that cannot be used.
-    pub fn follow(&mut self, wanted: &[PublicAddr]) -> Result<(), BindError> {
-        let same = |open: &PublicAddr| wanted.contains(open);
-        let new: Vec<PublicAddr> = wanted.iter().filter(|w| self.open.iter().all(|(a, _)| a != *w)).copied().collect();
-        let left: Vec<&TcpListener> = self.open.iter().filter(|(a, _)| !same(a)).filter_map(|(_, l)| l.as_ref()).collect();
-        let ours = |addr: SocketAddr| left.iter().filter(move |l| l.local_addr().is_ok_and(|old| old.port() == addr.port()));
-        let bind = |addr| match ours(addr).next() {
+    pub fn reconfigure(&mut self, addrs: &[PublicAddr]) -> Result<(), BindError> {
+        let is_unchanged = |open: &PublicAddr| addrs.contains(open);
+        let added: Vec<PublicAddr> = addrs.iter().filter(|w| self.open.iter().all(|(a, _)| a != *w)).copied().collect();
+        let removed: Vec<&TcpListener> = self.open.iter().filter(|(a, _)| !is_unchanged(a)).filter_map(|(_, l)| l.as_ref()).collect();
+        let on_same_port = |addr: SocketAddr| removed.iter().filter(move |l| l.local_addr().is_ok_and(|old| old.port() == addr.port()));
+        let bind = |addr| match on_same_port(addr).next() {
             None => bind(addr),
-            Some(_) => ours(addr).try_for_each(|old| share_port(old, true)).and_then(|()| bound(addr, true)).map(TcpListener::from),
+            Some(_) => on_same_port(addr)
+                .try_for_each(|old| set_reuse_port(old, true))
+                .and_then(|()| bind_socket(addr, true))
+                .map(TcpListener::from),
         };
-        let opened = Self::open_by(bind, &new, &mut Passed::default());
+        let opened = Self::open_with(bind, &added, &mut PassedFds::default());
         if opened.is_err() {
-            left.iter().for_each(|old| share_port(old, false).unwrap_or_default());
+            removed.iter().for_each(|old| set_reuse_port(old, false).unwrap_or_default());
         }
         let opened = opened?;
-        self.open.retain(|(a, _)| same(a));
+        self.open.retain(|(a, _)| is_unchanged(a));
         self.open.extend(opened.open);
-        self.open.sort_by_key(|(a, _)| wanted.iter().position(|w| w == a));
+        self.open.sort_by_key(|(a, _)| addrs.iter().position(|w| w == a));
         Ok(())
     }
 
@@ -95,9 +98,9 @@ impl Listeners {
         self.open.is_empty()
     }
 
-    /// Calls `act` with each listener and its name.
-    pub fn each(&self, mut act: impl FnMut(&'static str, &TcpListener)) {
-        self.open.iter().filter_map(|(addr, l)| Some((addr.name, l.as_ref()?))).for_each(|(name, listener)| act(name, listener));
+    /// Calls `visit` with each listener and its name.
+    pub fn for_each(&self, mut visit: impl FnMut(&'static str, &TcpListener)) {
+        self.open.iter().filter_map(|(addr, l)| Some((addr.name, l.as_ref()?))).for_each(|(name, listener)| visit(name, listener));
     }
 
     /// Closes the supervisor's copies.
@@ -106,28 +109,28 @@ impl Listeners {
     }
 
     /// Takes over the listeners of an earlier supervisor. Uses the copy that systemd kept, or calls `copy` to duplicate the socket from the
-    /// daemon's process by its inode. If both fail, binds the address again, unless `held` says that the daemon is still running. In that
+    /// daemon's process by its inode. If both fail, binds the address again, unless `is_daemon_running` says that the daemon is still running. In that
     /// case only the daemon has the socket.
     #[must_use]
-    pub fn regain(
-        wanted: &[PublicAddr],
+    pub fn recover(
+        addrs: &[PublicAddr],
         records: &[ListenerRecord],
-        passed: &mut Passed,
+        passed_fds: &mut PassedFds,
         copy: impl Fn(Daemon, u64) -> Option<OwnedFd>,
-        held: impl Fn(Daemon) -> bool,
+        is_daemon_running: impl Fn(Daemon) -> bool,
     ) -> Self {
         if records.is_empty() {
             return Self::default();
         }
-        let mut regain = |addr: &PublicAddr| {
-            let record = records.iter().find(|r| r.key == addr.key && r.wanted == addr.addr.to_string());
-            let kept = passed.listener(addr).filter(|l| record.is_none_or(|r| socket_inode(l) == Some(r.inode)));
+        let mut recover_one = |addr: &PublicAddr| {
+            let record = records.iter().find(|r| r.key == addr.key && r.configured_addr == addr.addr.to_string());
+            let stored = passed_fds.take_listener(addr).filter(|l| record.is_none_or(|r| socket_inode(l) == Some(r.inode)));
             let copied = || copy(addr.daemon, record?.inode).map(TcpListener::from);
             // An address that is new in the configuration has no socket yet.
-            let fresh = || if held(addr.daemon) && record.is_some() { None } else { bind(addr.addr).ok() };
-            kept.or_else(copied).or_else(fresh)
+            let rebind = || if is_daemon_running(addr.daemon) && record.is_some() { None } else { bind(addr.addr).ok() };
+            stored.or_else(copied).or_else(rebind)
         };
-        Self { open: wanted.iter().map(|addr| (*addr, regain(addr))).collect() }
+        Self { open: addrs.iter().map(|addr| (*addr, recover_one(addr))).collect() }
     }
 
     /// Open listeners by configuration key.
@@ -136,7 +139,7 @@ impl Listeners {
     }
 
     /// Labels of the listeners that only their daemon holds.
-    pub fn away(&self) -> Vec<&'static str> {
+    pub fn daemon_only_labels(&self) -> Vec<&'static str> {
         self.open.iter().filter(|(_, l)| l.is_none()).map(|(a, _)| a.label).collect()
     }
 
@@ -144,7 +147,7 @@ impl Listeners {
     pub fn records(&self) -> Vec<ListenerRecord> {
         let record = |(addr, listener): &(PublicAddr, Option<TcpListener>)| {
             let inode = listener.as_ref().and_then(socket_inode)?;
-            Some(ListenerRecord { key: addr.key.to_owned(), wanted: addr.addr.to_string(), inode })
+            Some(ListenerRecord { key: addr.key.to_owned(), configured_addr: addr.addr.to_string(), inode })
         };
         self.open.iter().filter_map(record).collect()
     }
@@ -153,8 +156,8 @@ impl Listeners {
     ///
     /// # Errors
     /// No descriptor is free, or an address that its last process held cannot be bound.
-    pub fn copies(&mut self, daemon: Daemon) -> io::Result<Copies> {
-        let mut copies = Vec::new();
+    pub fn dup_for_daemon(&mut self, daemon: Daemon) -> io::Result<ListenerFds> {
+        let mut fds = Vec::new();
         for (addr, listener) in self.open.iter_mut().filter(|(a, _)| a.daemon == daemon) {
             let listener = match listener {
                 Some(listener) => listener,
@@ -162,43 +165,43 @@ impl Listeners {
             };
             // A socket that was bound beside an older one does not listen yet.
             SockRef::from(&*listener).listen(LISTEN_BACKLOG)?;
-            share_port(&*listener, false)?;
-            copies.push((addr.name, OwnedFd::from(listener.try_clone()?)));
+            set_reuse_port(&*listener, false)?;
+            fds.push((addr.name, OwnedFd::from(listener.try_clone()?)));
         }
-        Ok(copies)
+        Ok(fds)
     }
 
-    /// Addresses to show to people, with the port that the kernel chose: "tcp 0.0.0.0:5100".
+    /// Addresses to show to users, with the port that the kernel chose: "tcp 0.0.0.0:5100".
     pub fn addresses(&self) -> Vec<String> {
-        let shown = |a: &PublicAddr, l: &Option<TcpListener>| l.as_ref().and_then(|l| l.local_addr().ok()).unwrap_or(a.addr);
-        self.open.iter().map(|(a, l)| format!("{} {}", a.label, shown(a, l))).collect()
+        let local_addr = |a: &PublicAddr, l: &Option<TcpListener>| l.as_ref().and_then(|l| l.local_addr().ok()).unwrap_or(a.addr);
+        self.open.iter().map(|(a, l)| format!("{} {}", a.label, local_addr(a, l))).collect()
     }
 }
 
 fn bind(addr: SocketAddr) -> io::Result<TcpListener> {
-    let socket = bound(addr, false)?;
+    let socket = bind_socket(addr, false)?;
     socket.listen(LISTEN_BACKLOG)?;
     Ok(socket.into())
 }
 
 /// Sets `SO_REUSEPORT`. Sockets of the same user can share a port if they all set it.
-fn share_port(socket: impl AsFd, on: bool) -> io::Result<()> {
+fn set_reuse_port(socket: impl AsFd, on: bool) -> io::Result<()> {
     rustix::net::sockopt::set_socket_reuseport(socket, on).map_err(Into::into)
 }
 
-/// Binds a socket without listening, so it takes no connections yet. `beside`: share the port with another socket of this node.
-pub(crate) fn bound(addr: SocketAddr, beside: bool) -> io::Result<Socket> {
+/// Binds a socket without listening, so it takes no connections yet. `reuse_port`: share the port with another socket of this node.
+pub(crate) fn bind_socket(addr: SocketAddr, reuse_port: bool) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(addr), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
-    share_port(&socket, beside)?;
+    set_reuse_port(&socket, reuse_port)?;
     socket.set_nonblocking(true)?;
     socket.bind(&addr.into())?;
     Ok(socket)
 }
 
 /// Process that listens on the address, if its descriptors are visible.
-fn holder(addr: SocketAddr) -> Option<String> {
-    let stat = proc::with_sockets(&proc::listening(addr)).next()?.stat().ok()?;
+fn port_owner(addr: SocketAddr) -> Option<String> {
+    let stat = proc::with_sockets(&proc::listening_inodes(addr)).next()?.stat().ok()?;
     Some(format!("pid {}, {}", stat.pid, stat.comm))
 }
 
@@ -209,46 +212,46 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_who_holds_a_port() {
-        let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-        let addr = taken.local_addr().unwrap();
-        let wanted = PublicAddr { daemon: Daemon::Gateway, name: "tcp", label: "tcp", key: "addr", addr };
-        let text = Listeners::open(&[wanted], &mut Passed::default()).unwrap_err().to_string();
+    fn bind_error_names_the_port_owner() {
+        let occupied = TcpListener::bind("127.0.0.1:0").unwrap();
+        let addr = occupied.local_addr().unwrap();
+        let public_addr = PublicAddr { daemon: Daemon::Gateway, name: "tcp", label: "tcp", key: "addr", addr };
+        let text = Listeners::open(&[public_addr], &mut PassedFds::default()).unwrap_err().to_string();
         assert!(text.starts_with(&format!("gateway: addr = {addr} cannot be used")), "{text}");
         assert!(text.contains(&format!("held by pid {}", std::process::id())), "{text}");
     }
 
     /// The address can change while a daemon still accepts on its copy of the old socket.
     #[test]
-    fn a_port_of_ours_gets_another_address() {
-        let wanted =
+    fn listener_can_move_to_another_ip_on_the_same_port() {
+        let public_addr =
             |addr: &str| PublicAddr { daemon: Daemon::Api, name: "http", label: "api", key: "httpAddr", addr: addr.parse().unwrap() };
-        let mut listeners = Listeners::open(&[wanted("127.0.0.1:0")], &mut Passed::default()).unwrap();
+        let mut listeners = Listeners::open(&[public_addr("127.0.0.1:0")], &mut PassedFds::default()).unwrap();
         let port = listeners.open[0].1.as_ref().unwrap().local_addr().unwrap().port();
-        let reached = |ip: &str| TcpStream::connect((ip, port)).is_ok();
-        let mut process = listeners.copies(Daemon::Api).unwrap();
-        for (addr, elsewhere) in [("0.0.0.0", true), ("127.0.0.1", false), ("0.0.0.0", true)] {
-            listeners.follow(&[wanted(&format!("{addr}:{port}"))]).unwrap();
-            assert_eq!((reached("127.0.0.1"), reached("127.0.0.2")), (true, !elsewhere), "{addr}: the old process goes on");
-            drop(process);
-            process = listeners.copies(Daemon::Api).unwrap();
-            assert_eq!((reached("127.0.0.1"), reached("127.0.0.2")), (true, elsewhere), "{addr}");
+        let can_connect = |ip: &str| TcpStream::connect((ip, port)).is_ok();
+        let mut daemon_fds = listeners.dup_for_daemon(Daemon::Api).unwrap();
+        for (addr, is_wildcard) in [("0.0.0.0", true), ("127.0.0.1", false), ("0.0.0.0", true)] {
+            listeners.reconfigure(&[public_addr(&format!("{addr}:{port}"))]).unwrap();
+            assert_eq!((can_connect("127.0.0.1"), can_connect("127.0.0.2")), (true, !is_wildcard), "{addr}: the old process goes on");
+            drop(daemon_fds);
+            daemon_fds = listeners.dup_for_daemon(Daemon::Api).unwrap();
+            assert_eq!((can_connect("127.0.0.1"), can_connect("127.0.0.2")), (true, is_wildcard), "{addr}");
             assert!(TcpListener::bind(("127.0.0.1", port)).is_err(), "nothing else gets the port");
         }
         // An address that another process has is still refused, and nothing changes.
-        let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-        let other = PublicAddr { key: "httpsAddr", ..wanted(&taken.local_addr().unwrap().to_string()) };
-        assert!(listeners.follow(&[wanted(&format!("127.0.0.1:{port}")), other]).is_err());
-        assert!(reached("127.0.0.2"));
+        let occupied = TcpListener::bind("127.0.0.1:0").unwrap();
+        let other = PublicAddr { key: "httpsAddr", ..public_addr(&occupied.local_addr().unwrap().to_string()) };
+        assert!(listeners.reconfigure(&[public_addr(&format!("127.0.0.1:{port}")), other]).is_err());
+        assert!(can_connect("127.0.0.2"));
     }
 
     #[test]
-    fn tells_the_port_that_the_kernel_chose() {
+    fn reports_kernel_assigned_port() {
         let any = PublicAddr { daemon: Daemon::Api, name: "http", label: "api", key: "httpAddr", addr: "127.0.0.1:0".parse().unwrap() };
-        let mut listeners = Listeners::open(&[any], &mut Passed::default()).unwrap();
+        let mut listeners = Listeners::open(&[any], &mut PassedFds::default()).unwrap();
         assert!(!listeners.addresses()[0].ends_with(":0"));
-        assert_eq!(listeners.copies(Daemon::Api).unwrap().len(), 1);
-        assert!(listeners.copies(Daemon::Gateway).unwrap().is_empty());
+        assert_eq!(listeners.dup_for_daemon(Daemon::Api).unwrap().len(), 1);
+        assert!(listeners.dup_for_daemon(Daemon::Gateway).unwrap().is_empty());
         listeners.close();
         assert!(listeners.is_closed());
     }

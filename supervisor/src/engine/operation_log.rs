@@ -7,22 +7,22 @@ use tokio::sync::mpsc;
 use wk_proto::supervisor::v1 as pb;
 
 use crate::control::roles::Actor;
-use crate::limits::{OP_EVENTS_MAX, OP_HISTORY_MAX, OPS_DONE_MAX};
 use crate::observe::timing::micros;
+use crate::resource_limits::{OP_EVENTS_MAX, OP_HISTORY_MAX, OPS_DONE_MAX};
 use crate::table::Request;
 
-/// Pause between two lines of progress.
-const PROGRESS_EVERY: Duration = Duration::from_secs(1);
+/// Interval between two lines of progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 struct Entry {
-    began: Instant,
+    started_at: Instant,
     request: Request,
     actor: String,
     history: VecDeque<pb::OpEvent>,
-    listeners: Vec<mpsc::Sender<pb::OpEvent>>,
+    subscribers: Vec<mpsc::Sender<pb::OpEvent>>,
     progress_at: Option<Instant>,
-    end: Option<(pb::OpEnd, Duration)>,
+    result: Option<(pb::OpEnd, Duration)>,
 }
 
 /// All operations that run, wait, or ended recently.
@@ -31,47 +31,47 @@ pub(super) struct OperationLog(BTreeMap<u64, Entry>);
 
 impl OperationLog {
     /// Adds a new operation. Does nothing if it is already known.
-    pub(super) fn open(&mut self, op: u64, request: &Request, actor: Option<&Actor>) {
+    pub(super) fn insert(&mut self, op: u64, request: &Request, actor: Option<&Actor>) {
         self.0.entry(op).or_insert_with(|| Entry {
-            began: Instant::now(),
+            started_at: Instant::now(),
             request: request.clone(),
             actor: actor.map_or_else(|| "supervisor".to_owned(), ToString::to_string),
             history: VecDeque::new(),
-            listeners: Vec::new(),
+            subscribers: Vec::new(),
             progress_at: None,
-            end: None,
+            result: None,
         });
-        let done: Vec<u64> = self.0.iter().filter(|(_, e)| e.end.is_some()).map(|(id, _)| *id).collect();
+        let done: Vec<u64> = self.0.iter().filter(|(_, e)| e.result.is_some()).map(|(id, _)| *id).collect();
         for id in done.iter().take(done.len().saturating_sub(OPS_DONE_MAX)) {
             self.0.remove(id);
         }
     }
 
     /// Past and future events of an operation until its end. `None`: unknown or forgotten.
-    pub(super) fn listen(&mut self, op: u64) -> Option<(mpsc::Sender<pb::OpEvent>, mpsc::Receiver<pb::OpEvent>)> {
+    pub(super) fn subscribe(&mut self, op: u64) -> Option<(mpsc::Sender<pb::OpEvent>, mpsc::Receiver<pb::OpEvent>)> {
         let entry = self.0.get_mut(&op)?;
         let (tx, rx) = mpsc::channel(OP_EVENTS_MAX);
         // The first event carries the number of the operation, so that its reader can reconnect.
         let first = pb::OpEvent { op, ..Default::default() };
         for event in std::iter::once(&first).chain(&entry.history) {
-            // The channel is larger than the history, so it has room.
+            // The channel is larger than the history, so it has capacity.
             tx.try_send(event.clone()).unwrap_or_default();
         }
-        if entry.end.is_none() {
-            entry.listeners.push(tx.clone());
+        if entry.result.is_none() {
+            entry.subscribers.push(tx.clone());
         }
         Some((tx, rx))
     }
 
     /// Finished operation with this idempotency key.
-    pub(super) fn by_key(&self, key: &str) -> Option<u64> {
-        let found = |e: &Entry| !key.is_empty() && e.request.asked.idempotency_key == key && e.end.is_some();
-        self.0.iter().find(|(_, e)| found(e)).map(|(id, _)| *id)
+    pub(super) fn find_by_idempotency_key(&self, key: &str) -> Option<u64> {
+        let is_match = |e: &Entry| !key.is_empty() && e.request.params.idempotency_key == key && e.result.is_some();
+        self.0.iter().find(|(_, e)| is_match(e)).map(|(id, _)| *id)
     }
 
     /// Time since the operation was requested.
     pub(super) fn age(&self, op: u64) -> Duration {
-        self.0.get(&op).map_or(Duration::ZERO, |e| e.began.elapsed())
+        self.0.get(&op).map_or(Duration::ZERO, |e| e.started_at.elapsed())
     }
 
     pub(super) fn request(&self, op: u64) -> Option<&Request> {
@@ -79,61 +79,61 @@ impl OperationLog {
     }
 
     /// Sends one event. After the final event, the subscribed streams are closed.
-    pub(super) fn tell(&mut self, op: u64, mut event: pb::OpEvent) {
+    pub(super) fn publish(&mut self, op: u64, mut event: pb::OpEvent) {
         let Some(entry) = self.0.get_mut(&op) else { return };
-        event.at_us = micros(entry.began.elapsed());
+        event.at_us = micros(entry.started_at.elapsed());
         // A reader that is slow or gone is dropped; the operation does not wait for it.
-        entry.listeners.retain(|tx| tx.try_send(event.clone()).is_ok());
+        entry.subscribers.retain(|tx| tx.try_send(event.clone()).is_ok());
         if entry.history.len() >= OP_HISTORY_MAX {
             entry.history.pop_front();
         }
         if let Some(pb::op_event::End::Done(end)) = &event.end {
-            entry.end = Some((end.clone(), entry.began.elapsed()));
-            entry.listeners.clear();
+            entry.result = Some((end.clone(), entry.started_at.elapsed()));
+            entry.subscribers.clear();
         }
         entry.history.push_back(event);
     }
 
     /// Reports which instances the operation waits for, at most once a second.
-    pub(super) fn progress(&mut self, op: u64, held_up_by: impl FnOnce() -> Vec<String>) {
+    pub(super) fn publish_progress(&mut self, op: u64, blockers: impl FnOnce() -> Vec<String>) {
         let Some(entry) = self.0.get_mut(&op) else { return };
-        let due = entry.progress_at.is_none_or(|at| at.elapsed() >= PROGRESS_EVERY);
-        if entry.listeners.is_empty() || !due {
+        let due = entry.progress_at.is_none_or(|at| at.elapsed() >= PROGRESS_INTERVAL);
+        if entry.subscribers.is_empty() || !due {
             return;
         }
         entry.progress_at = Some(Instant::now());
-        let at_us = micros(entry.began.elapsed());
-        let event = pb::OpEvent { op, at_us, held_up_by: held_up_by(), ..Default::default() };
-        entry.listeners.retain(|tx| tx.try_send(event.clone()).is_ok());
+        let at_us = micros(entry.started_at.elapsed());
+        let event = pb::OpEvent { op, at_us, held_up_by: blockers(), ..Default::default() };
+        entry.subscribers.retain(|tx| tx.try_send(event.clone()).is_ok());
     }
 
-    /// One summary per operation, latest last. `state` returns what a running operation waits for, and `None` for others.
-    pub(super) fn list(&self, state: impl Fn(u64) -> Option<Vec<String>>) -> Vec<pb::OpSummary> {
+    /// One summary per operation, latest last. `blockers_for` returns what a running operation waits for, and `None` for others.
+    pub(super) fn list(&self, blockers_for: impl Fn(u64) -> Option<Vec<String>>) -> Vec<pb::OpSummary> {
         let ms = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
         let summary = |(id, e): (&u64, &Entry)| {
-            let running = state(*id);
+            let blockers = blockers_for(*id);
             let names = match e.request.kind {
-                crate::table::Kind::Scale(daemon, slots) => vec![format!("{daemon}={slots}")],
-                _ => e.request.asked.names.clone(),
+                crate::table::OpKind::Scale(daemon, slots) => vec![format!("{daemon}={slots}")],
+                _ => e.request.params.names.clone(),
             };
             pb::OpSummary {
                 op: *id,
                 kind: e.request.kind.name().into(),
                 names,
-                state: if e.end.is_some() {
+                state: if e.result.is_some() {
                     "done"
-                } else if running.is_some() {
+                } else if blockers.is_some() {
                     "running"
                 } else {
                     "waiting"
                 }
                 .into(),
-                age_ms: ms(e.began.elapsed()),
-                code: e.end.as_ref().map_or(0, |(end, _)| end.code),
-                message: e.end.as_ref().map_or_else(String::new, |(end, _)| end.message.clone()),
-                took_ms: e.end.as_ref().map_or(0, |(_, took)| ms(*took)),
+                age_ms: ms(e.started_at.elapsed()),
+                code: e.result.as_ref().map_or(0, |(result, _)| result.code),
+                message: e.result.as_ref().map_or_else(String::new, |(result, _)| result.message.clone()),
+                took_ms: e.result.as_ref().map_or(0, |(_, duration)| ms(*duration)),
                 actor: e.actor.clone(),
-                held_up_by: running.unwrap_or_default(),
+                held_up_by: blockers.unwrap_or_default(),
             }
         };
         self.0.iter().map(summary).collect()

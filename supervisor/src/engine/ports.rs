@@ -5,18 +5,18 @@ use std::io;
 use wk_types::Daemon;
 
 use crate::config::PublicAddr;
-use crate::engine::listeners::{BindError, Copies, Listeners};
-use crate::systemd::notify::{Notifier, Passed};
+use crate::engine::listeners::{BindError, ListenerFds, Listeners};
+use crate::systemd::notify::{Notifier, PassedFds};
 
 #[derive(Debug)]
 pub(super) struct Ports {
     listeners: Listeners,
-    passed: Passed,
+    passed_fds: PassedFds,
 }
 
 impl Ports {
-    pub(super) fn new(listeners: Listeners, passed: Passed) -> Self {
-        Self { listeners, passed }
+    pub(super) fn new(listeners: Listeners, passed_fds: PassedFds) -> Self {
+        Self { listeners, passed_fds }
     }
 
     pub(super) fn listeners(&self) -> &Listeners {
@@ -24,41 +24,41 @@ impl Ports {
     }
 
     /// Copies for a new process of a daemon.
-    pub(super) fn copies(&mut self, daemon: Daemon) -> io::Result<Copies> {
-        self.listeners.copies(daemon)
+    pub(super) fn dup_for_daemon(&mut self, daemon: Daemon) -> io::Result<ListenerFds> {
+        self.listeners.dup_for_daemon(daemon)
     }
 
     /// Opens all listeners, unless they are open.
-    pub(super) fn open(&mut self, wanted: &[PublicAddr], systemd: &mut Notifier) -> Result<(), BindError> {
+    pub(super) fn open(&mut self, addrs: &[PublicAddr], systemd: &mut Notifier) -> Result<(), BindError> {
         if self.listeners.is_closed() {
-            self.listeners = Listeners::open(wanted, &mut self.passed)?;
-            self.store(systemd);
+            self.listeners = Listeners::open(addrs, &mut self.passed_fds)?;
+            self.store_in_systemd(systemd);
         }
         Ok(())
     }
 
     /// Closes the listeners and their copies, so that no client is queued for a node that is down.
     pub(super) fn close(&mut self, systemd: &mut Notifier) {
-        self.listeners.each(|name, _| systemd.forget(&Passed::listener_name(name)));
+        self.listeners.for_each(|name, _| systemd.remove_fd(&PassedFds::listener_name(name)));
         self.listeners.close();
     }
 
     /// Applies changed addresses, if the listeners are open. Also replaces the copies in systemd, because an old copy would still queue
     /// clients that no daemon answers.
-    pub(super) fn follow(&mut self, old: &[PublicAddr], new: &[PublicAddr], systemd: &mut Notifier) -> Result<(), BindError> {
+    pub(super) fn reconfigure(&mut self, old: &[PublicAddr], new: &[PublicAddr], systemd: &mut Notifier) -> Result<(), BindError> {
         if self.listeners.is_closed() {
             return Ok(());
         }
-        self.listeners.follow(new)?;
+        self.listeners.reconfigure(new)?;
         if old != new {
-            old.iter().for_each(|addr| systemd.forget(&Passed::listener_name(addr.name)));
-            self.store(systemd);
+            old.iter().for_each(|addr| systemd.remove_fd(&PassedFds::listener_name(addr.name)));
+            self.store_in_systemd(systemd);
         }
         Ok(())
     }
 
     /// Makes systemd keep copies of the listeners.
-    pub(super) fn store(&self, systemd: &mut Notifier) {
-        self.listeners.each(|name, listener| systemd.store(&Passed::listener_name(name), listener));
+    pub(super) fn store_in_systemd(&self, systemd: &mut Notifier) {
+        self.listeners.for_each(|name, listener| systemd.store_fd(&PassedFds::listener_name(name), listener));
     }
 }

@@ -16,7 +16,7 @@ pub(crate) fn stat(pid: u32) -> Option<Stat> {
 }
 
 /// Opens a pidfd. It always refers to the process that has this pid now, even if the pid is reused later.
-pub(crate) fn handle(pid: u32) -> Option<(Pid, OwnedFd)> {
+pub(crate) fn open_pidfd(pid: u32) -> Option<(Pid, OwnedFd)> {
     let pid = Pid::from_raw(i32::try_from(pid).ok()?)?;
     Some((pid, pidfd_open(pid, PidfdFlags::empty()).ok()?))
 }
@@ -28,26 +28,26 @@ pub(crate) fn is_live(stat: &Stat) -> bool {
 
 /// Children of the main thread, including orphans that the kernel has assigned to it. Empty if the kernel does not list them.
 pub(crate) fn children() -> Vec<u32> {
-    Process::myself().and_then(|own| own.task_main_thread()?.children()).unwrap_or_default()
+    Process::myself().and_then(|myself| myself.task_main_thread()?.children()).unwrap_or_default()
 }
 
-pub(crate) fn all() -> impl Iterator<Item = Process> {
+pub(crate) fn processes() -> impl Iterator<Item = Process> {
     all_processes().into_iter().flatten().flatten()
 }
 
 /// Processes that have one of these sockets open.
 pub(crate) fn with_sockets(inodes: &[u64]) -> impl Iterator<Item = Process> {
-    let ours = |target: &FDTarget| matches!(target, FDTarget::Socket(inode) if inodes.contains(inode));
-    all().filter(move |process| process.fd().into_iter().flatten().flatten().any(|fd| ours(&fd.target)))
+    let is_match = |target: &FDTarget| matches!(target, FDTarget::Socket(inode) if inodes.contains(inode));
+    processes().filter(move |process| process.fd().into_iter().flatten().flatten().any(|fd| is_match(&fd.target)))
 }
 
 /// Listening sockets that conflict with an address.
-pub(crate) fn listening(wanted: SocketAddr) -> Vec<u64> {
-    let ip = wanted.ip().to_canonical();
-    let overlaps = |held: IpAddr| held == ip || held.is_unspecified() || ip.is_unspecified();
-    let all = [tcp(), tcp6()].into_iter().flatten().flatten().filter(|row| row.state == TcpState::Listen);
-    let here = all.filter(|row| row.local_address.port() == wanted.port() && overlaps(row.local_address.ip().to_canonical()));
-    here.map(|row| row.inode).collect()
+pub(crate) fn listening_inodes(addr: SocketAddr) -> Vec<u64> {
+    let ip = addr.ip().to_canonical();
+    let overlaps = |bound_addr: IpAddr| bound_addr == ip || bound_addr.is_unspecified() || ip.is_unspecified();
+    let sockets = [tcp(), tcp6()].into_iter().flatten().flatten().filter(|row| row.state == TcpState::Listen);
+    let conflicting = sockets.filter(|row| row.local_address.port() == addr.port() && overlaps(row.local_address.ip().to_canonical()));
+    conflicting.map(|row| row.inode).collect()
 }
 
 #[cfg(test)]
@@ -57,13 +57,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_listener_in_the_way_is_found_by_address_and_port() {
-        for held in ["127.0.0.1:0", "[::ffff:127.0.0.1]:0", "0.0.0.0:0"] {
-            let Ok(listener) = TcpListener::bind(held) else { continue };
+    fn finds_conflicting_listener_by_address_and_port() {
+        for bound_addr in ["127.0.0.1:0", "[::ffff:127.0.0.1]:0", "0.0.0.0:0"] {
+            let Ok(listener) = TcpListener::bind(bound_addr) else { continue };
             let port = listener.local_addr().unwrap().port();
-            let found = |ip: &str| !listening(SocketAddr::new(ip.parse().unwrap(), port)).is_empty();
-            assert_eq!((found("0.0.0.0"), found("127.0.0.1"), found("10.0.0.9")), (true, true, held.starts_with('0')), "{held}");
-            let holders: Vec<i32> = with_sockets(&listening(listener.local_addr().unwrap())).map(|p| p.pid()).collect();
+            let found = |ip: &str| !listening_inodes(SocketAddr::new(ip.parse().unwrap(), port)).is_empty();
+            assert_eq!(
+                (found("0.0.0.0"), found("127.0.0.1"), found("10.0.0.9")),
+                (true, true, bound_addr.starts_with('0')),
+                "{bound_addr}"
+            );
+            let holders: Vec<i32> = with_sockets(&listening_inodes(listener.local_addr().unwrap())).map(|p| p.pid()).collect();
             assert!(holders.contains(&std::process::id().cast_signed()), "{holders:?}");
         }
     }

@@ -8,14 +8,14 @@ use wk_types::{Daemon, Exit, InstanceName};
 
 use super::{Engine, Msg};
 use crate::config::Config;
+use crate::config_diff::{Change, Effect, diff, parse_values, pinned_values};
 use crate::control::roles::Actor;
-use crate::engine::blocking::blocking;
-use crate::observe::events::Cause;
-use crate::reload::{Change, Effect, diff, own, values};
-use crate::table::{Kind, Refusal, Request};
+use crate::engine::blocking::run_blocking;
+use crate::observe::events::EventCause;
+use crate::table::{OpKind, Refusal, Request};
 
 /// End of the message about a refused configuration.
-const OLD_HOLDS: &str = "; the old configuration holds";
+const OLD_CONFIG_SUFFIX: &str = "; the old configuration holds";
 
 impl Engine {
     /// The present configuration.
@@ -25,25 +25,27 @@ impl Engine {
 
     /// Reads the configuration again on a separate thread. The result comes as a message.
     pub(super) fn reload_by_signal(&mut self) {
-        self.notifier.reloading();
+        self.notifier.notify_reloading();
         let config = self.config.clone();
-        self.tasks
-            .run(async move { Msg::Loaded(blocking(move || config.again().map(Box::new)).await.map_err(|e| crate::failure::chain(&e))) });
+        self.tasks.spawn(async move {
+            Msg::ConfigLoaded(run_blocking(move || config.reload().map(Box::new)).await.map_err(|e| crate::error_chain::format_chain(&e)))
+        });
     }
 
     /// Applies the configuration that [`Self::reload_by_signal`] has read.
-    pub(super) fn loaded(&mut self, loaded: Result<Box<Config>, String>) {
+    pub(super) fn on_config_loaded(&mut self, loaded: Result<Box<Config>, String>) {
         match self.reload(loaded.map(|config| *config), false, false, None) {
-            Ok(done) => {
-                self.console.line(&format!("reload: {}", done.message));
-                done.warnings.iter().for_each(|warning| self.console.line(&format!("warning: {warning}")));
+            Ok(reply) => {
+                self.console.print_line(&format!("reload: {}", reply.message));
+                reply.warnings.iter().for_each(|warning| self.console.print_line(&format!("warning: {warning}")));
             }
-            Err(refusal) => {
-                self.console.line(&format!("reload refused, the old configuration holds: {}", refusal.message.trim_end_matches(OLD_HOLDS)))
-            }
+            Err(refusal) => self.console.print_line(&format!(
+                "reload refused, the old configuration holds: {}",
+                refusal.message.trim_end_matches(OLD_CONFIG_SUFFIX)
+            )),
         }
         // systemd waits for the end of the reload, whatever the result is.
-        self.notifier.reloaded();
+        self.notifier.notify_reloaded();
     }
 
     /// Compares the configurations and applies the new one. If it is refused, the old one stays in use and the status says why.
@@ -56,35 +58,44 @@ impl Engine {
         actor: Option<&Actor>,
     ) -> Result<pb::ReloadReply, Refusal> {
         if !dry_run && actor.is_some() {
-            self.notifier.reloading();
+            self.notifier.notify_reloading();
         }
-        let mut done = loaded.map_err(|why| Refusal::new(Exit::BadConfig, why)).and_then(|new| self.follow(new, apply, dry_run, actor));
-        if let Some(refusal) = done.as_mut().err().filter(|refusal| refusal.exit == Exit::BadConfig) {
+        let mut result =
+            loaded.map_err(|reason| Refusal::new(Exit::BadConfig, reason)).and_then(|new| self.apply_config(new, apply, dry_run, actor));
+        if let Some(refusal) = result.as_mut().err().filter(|refusal| refusal.exit == Exit::BadConfig) {
             if !dry_run {
-                Arc::make_mut(&mut self.config).note_refusal(&refusal.message);
-                self.event(actor, "command", Cause::Reload, None, format!("configuration refused, the old one holds: {}", refusal.message));
+                Arc::make_mut(&mut self.config).record_refusal(&refusal.message);
+                self.record_event(
+                    actor,
+                    "command",
+                    EventCause::Reload,
+                    None,
+                    format!("configuration refused, the old one holds: {}", refusal.message),
+                );
             }
-            refusal.message += OLD_HOLDS;
+            refusal.message += OLD_CONFIG_SUFFIX;
         }
         if actor.is_some() {
-            self.notifier.reloaded();
-            // Publish first, so that a caller that asks for the status after the answer sees the change.
+            self.notifier.notify_reloaded();
+            // Publish first, so that a caller that asks for the status after the response sees the change.
             self.publish();
         }
-        done
+        result
     }
 
-    fn follow(&mut self, new: Config, apply: bool, dry_run: bool, actor: Option<&Actor>) -> Result<pb::ReloadReply, Refusal> {
+    fn apply_config(&mut self, new: Config, apply: bool, dry_run: bool, actor: Option<&Actor>) -> Result<pb::ReloadReply, Refusal> {
         let changes = diff(&self.config.json, &new.json);
-        let new = new.holding(&own(&self.config.json)).map_err(|e| Refusal::new(Exit::BadConfig, crate::failure::chain(&e)))?;
+        let new = new
+            .with_pinned_keys(&pinned_values(&self.config.json))
+            .map_err(|e| Refusal::new(Exit::BadConfig, crate::error_chain::format_chain(&e)))?;
         new.spec.check().map_err(|e| Refusal::new(Exit::BadConfig, e.to_string()))?;
         let warnings = new.warnings.clone();
-        let mut behind = self.behind(&new);
-        let roll = |behind: &[InstanceName]| Request::new(Kind::Roll, daemons(behind));
-        let why = self.table.disconnects(&roll(&behind), &values(&new.json)).filter(|_| !behind.is_empty());
-        let disconnects = why.map(|why| format!("; clients will have to connect again: {why}")).unwrap_or_default();
+        let mut stale = self.stale_instances(&new);
+        let roll_request = |stale: &[InstanceName]| Request::new(OpKind::Roll, daemon_names(stale));
+        let reason = self.table.disconnect_reason(&roll_request(&stale), &parse_values(&new.json)).filter(|_| !stale.is_empty());
+        let disconnects = reason.map(|reason| format!("; clients will have to connect again: {reason}")).unwrap_or_default();
         if dry_run {
-            let message = format!("{}{disconnects}; nothing was changed", summary(&changes, &behind));
+            let message = format!("{}{disconnects}; nothing was changed", summary(&changes, &stale));
             return Ok(pb::ReloadReply {
                 message,
                 changes: changes.iter().map(Change::to_proto).collect(),
@@ -92,54 +103,57 @@ impl Engine {
                 ..Default::default()
             });
         }
-        let followed = self.ports.follow(&self.config.public, &new.public, &mut self.notifier);
-        followed.map_err(|e| Refusal::new(Exit::BadConfig, e.to_string()))?;
+        let result = self.ports.reconfigure(&self.config.public_addrs, &new.public_addrs, &mut self.notifier);
+        result.map_err(|e| Refusal::new(Exit::BadConfig, e.to_string()))?;
         // Keep the present runtime folder, even if another base would be chosen now.
         let new = Config { runtime_dir: self.config.runtime_dir.clone(), ..new };
         self.table.reconfigure(new.spec.clone(), new.slots.clone());
         self.children.set_liveness(new.spec.liveness());
         self.config = new.into();
         self.save_config();
-        let mut message = summary(&changes, &behind);
-        if self.reread() {
+        let mut message = summary(&changes, &stale);
+        if self.reload_certificates() {
             message += "; the certificate is read again";
         }
-        self.event(actor, "command", Cause::Reload, None, message.clone());
+        self.record_event(actor, "command", EventCause::Reload, None, message.clone());
         let mut op = 0;
-        let starting = if apply { self.table.begin_anew(self.now(), &behind) } else { Vec::new() };
+        let starting = if apply { self.table.restart_starting(self.now(), &stale) } else { Vec::new() };
         if !starting.is_empty() {
-            message = format!("{message}; {} were still starting and restart with it", daemons(&starting).join(", "));
+            message = format!("{message}; {} were still starting and restart with it", daemon_names(&starting).join(", "));
         }
-        behind.retain(|name| !starting.contains(name));
-        if apply && !behind.is_empty() {
-            op = self.begin(roll(&behind))?;
-            message = format!("{message}; operation {op} rolls {}{disconnects}", daemons(&behind).join(", "));
+        stale.retain(|name| !starting.contains(name));
+        if apply && !stale.is_empty() {
+            op = self.begin_op(roll_request(&stale))?;
+            message = format!("{message}; operation {op} rolls {}{disconnects}", daemon_names(&stale).join(", "));
         }
         Ok(pb::ReloadReply { code: 0, message, changes: changes.iter().map(Change::to_proto).collect(), op, warnings })
     }
 
     /// Makes the daemons with TLS read their certificate again. False: there are none.
-    fn reread(&mut self) -> bool {
-        let sealed: BTreeSet<Daemon> = self.config.public.iter().filter(|addr| addr.has_tls()).map(|addr| addr.daemon).collect();
-        self.children.reread(&sealed);
-        !sealed.is_empty()
+    fn reload_certificates(&mut self) -> bool {
+        let tls_daemons: BTreeSet<Daemon> = self.config.public_addrs.iter().filter(|addr| addr.has_tls()).map(|addr| addr.daemon).collect();
+        self.children.reload_certificates(&tls_daemons);
+        !tls_daemons.is_empty()
     }
 
     /// Instances whose process runs with an outdated configuration and needs a restart. Includes processes of an earlier supervisor.
-    pub(super) fn behind(&self, config: &Config) -> Vec<InstanceName> {
-        let read = self.table.instances().filter_map(|i| Some((i.name, i.run.as_ref()?.reads?)));
-        read.filter(|(name, reads)| config.fingerprints.get(&name.daemon) != Some(reads)).map(|(name, _)| name).collect()
+    pub(super) fn stale_instances(&self, config: &Config) -> Vec<InstanceName> {
+        let fingerprints = self.table.instances().filter_map(|i| Some((i.name, i.process.as_ref()?.config_fingerprint?)));
+        fingerprints
+            .filter(|(name, fingerprint)| config.fingerprints.get(&name.daemon) != Some(fingerprint))
+            .map(|(name, _)| name)
+            .collect()
     }
 }
 
 /// Names of the daemons of these instances, each once.
-fn daemons(instances: &[InstanceName]) -> Vec<String> {
+fn daemon_names(instances: &[InstanceName]) -> Vec<String> {
     let daemons: BTreeSet<Daemon> = instances.iter().map(|name| name.daemon).collect();
     daemons.iter().map(|daemon| daemon.name().to_owned()).collect()
 }
 
-fn summary(changes: &[Change], behind: &[InstanceName]) -> String {
-    if changes.is_empty() && behind.is_empty() {
+fn summary(changes: &[Change], stale: &[InstanceName]) -> String {
+    if changes.is_empty() && stale.is_empty() {
         return "no key differs".into();
     }
     let count = |effect: Effect| changes.iter().filter(|c| c.effect == effect).count();
@@ -149,8 +163,8 @@ fn summary(changes: &[Change], behind: &[InstanceName]) -> String {
         1 => parts.push("1 key holds at once".to_owned()),
         n => parts.push(format!("{n} keys hold at once")),
     }
-    if !behind.is_empty() {
-        parts.push(format!("pending restart: {}", daemons(behind).join(", ")));
+    if !stale.is_empty() {
+        parts.push(format!("pending restart: {}", daemon_names(stale).join(", ")));
     }
     if count(Effect::Supervisor) > 0 {
         let keys: Vec<&str> = changes.iter().filter(|c| c.effect == Effect::Supervisor).map(|c| c.key.as_str()).collect();

@@ -14,21 +14,21 @@ use wk_types::{Daemon, Pool};
 use crate::config::Config;
 
 /// Access rights for writing to files and folders. Later versions add devices and sockets.
-const WRITES: ABI = ABI::V3;
+const LANDLOCK_ABI: ABI = ABI::V3;
 
 /// Rules of a daemon. `None` if they are switched off or the kernel has no Landlock. They are created again for each start, because a
 /// folder may have been replaced by another of the same name.
 ///
 /// # Errors
 /// A folder cannot be created or opened, or the kernel refuses a rule.
-pub(crate) fn of(config: &Config, daemon: Daemon) -> io::Result<Option<OwnedFd>> {
-    if config.settings.supervisor.sandbox { fence(&folders(config, daemon), &files(daemon)) } else { Ok(None) }
+pub(crate) fn ruleset_for(config: &Config, daemon: Daemon) -> io::Result<Option<OwnedFd>> {
+    if config.settings.supervisor.sandbox { build_ruleset(&writable_folders(config, daemon), &writable_files(daemon)) } else { Ok(None) }
 }
 
 /// Folders in which a daemon may write. The runtime folder has the sockets, and the files (*black boxes*) in which each daemon records the
 /// item that it is handling. `quarantine` has messages that crashed their receiver.
-fn folders(config: &Config, daemon: Daemon) -> Vec<PathBuf> {
-    let own = match daemon {
+fn writable_folders(config: &Config, daemon: Daemon) -> Vec<PathBuf> {
+    let daemon_folders = match daemon {
         Daemon::Cluster => vec![config.data_dir.join("cluster"), config.raft_dir.clone()],
         Daemon::Api => vec![config.data_dir.join("api"), config.data_dir.join("quarantine")],
         // The user worker records in `online` which users are online.
@@ -36,40 +36,40 @@ fn folders(config: &Config, daemon: Daemon) -> Vec<PathBuf> {
         Daemon::Gateway | Daemon::Worker(_) => vec![config.data_dir.join("quarantine")],
         Daemon::PluginHost => config.plugin_dirs.iter().chain(&config.plugin_socket_dir).cloned().collect(),
     };
-    std::iter::once(config.runtime_dir.clone()).chain(own).collect()
+    std::iter::once(config.runtime_dir.clone()).chain(daemon_folders).collect()
 }
 
 /// Places whose existing files may be written, but where none may be created.
-fn files(daemon: Daemon) -> Vec<&'static Path> {
+fn writable_files(daemon: Daemon) -> Vec<&'static Path> {
     // The store writes to `/proc` to name its threads.
-    let names = (daemon == Daemon::Cluster).then_some("/proc");
-    ["/dev/null"].into_iter().chain(names).map(Path::new).collect()
+    let proc_path = (daemon == Daemon::Cluster).then_some("/proc");
+    ["/dev/null"].into_iter().chain(proc_path).map(Path::new).collect()
 }
 
 /// Whether Landlock can be used here.
-pub(crate) fn available() -> bool {
-    empty().is_ok_and(|rules| Option::<OwnedFd>::from(rules).is_some())
+pub(crate) fn is_available() -> bool {
+    empty_ruleset().is_ok_and(|rules| Option::<OwnedFd>::from(rules).is_some())
 }
 
-fn empty() -> io::Result<RulesetCreated> {
-    let rules = Ruleset::default().set_compatibility(CompatLevel::BestEffort).handle_access(AccessFs::from_write(WRITES));
+fn empty_ruleset() -> io::Result<RulesetCreated> {
+    let rules = Ruleset::default().set_compatibility(CompatLevel::BestEffort).handle_access(AccessFs::from_write(LANDLOCK_ABI));
     rules.and_then(Ruleset::create).map_err(io::Error::other)
 }
 
 /// Builds rules that only allow writing in `folders`, and to existing files below `files`. Creates missing folders.
-pub(crate) fn fence(folders: &[PathBuf], files: &[&Path]) -> io::Result<Option<OwnedFd>> {
-    let mut rules = empty()?;
-    let named = |path: &Path, e: &dyn std::error::Error| io::Error::other(format!("{}: {e}", path.display()));
+pub(crate) fn build_ruleset(folders: &[PathBuf], files: &[&Path]) -> io::Result<Option<OwnedFd>> {
+    let mut rules = empty_ruleset()?;
+    let path_error = |path: &Path, e: &dyn std::error::Error| io::Error::other(format!("{}: {e}", path.display()));
     for path in folders {
         let folder = PathFd::new(path).or_else(|_| {
-            fs::create_dir_all(path).map_err(|e| named(path, &e))?;
-            PathFd::new(path).map_err(|e| named(path, &e))
+            fs::create_dir_all(path).map_err(|e| path_error(path, &e))?;
+            PathFd::new(path).map_err(|e| path_error(path, &e))
         })?;
-        rules = rules.add_rule(PathBeneath::new(folder, AccessFs::from_write(WRITES))).map_err(|e| named(path, &e))?;
+        rules = rules.add_rule(PathBeneath::new(folder, AccessFs::from_write(LANDLOCK_ABI))).map_err(|e| path_error(path, &e))?;
     }
     for path in files {
-        let file = PathFd::new(path).map_err(|e| named(path, &e))?;
-        rules = rules.add_rule(PathBeneath::new(file, AccessFs::WriteFile)).map_err(|e| named(path, &e))?;
+        let file = PathFd::new(path).map_err(|e| path_error(path, &e))?;
+        rules = rules.add_rule(PathBeneath::new(file, AccessFs::WriteFile)).map_err(|e| path_error(path, &e))?;
     }
     Ok(rules.into())
 }

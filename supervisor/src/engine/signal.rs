@@ -4,65 +4,65 @@ use signal_hook::consts::{SIGCHLD, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2};
 use wk_proto::supervisor::v1 as pb;
 
 use super::Engine;
-use crate::observe::events::Cause;
-use crate::table::{Fact, Kind, Request};
+use crate::observe::events::EventCause;
+use crate::table::{OpKind, ProcessEvent, Request};
 use crate::takeover::orphans;
 
 impl Engine {
     pub(super) fn on_signal(&mut self, signal: i32) {
         match signal {
-            SIGCHLD => self.look_after_children(),
+            SIGCHLD => self.on_sigchld(),
             SIGUSR2 => self.reexec(None),
-            SIGQUIT => self.dump(),
+            SIGQUIT => self.dump_state(),
             SIGUSR1 => self.reopen_log(),
             // The terminal is gone, so nobody can stop the node from it any more. Stop the node now.
-            SIGHUP if self.console.is_terminal() && !self.console.has_terminal() => self.stop_signal(),
+            SIGHUP if self.console.is_terminal() && !self.console.is_terminal_connected() => self.on_stop_signal(),
             SIGHUP => self.reload_by_signal(),
-            _ => self.stop_signal(),
+            _ => self.on_stop_signal(),
         }
     }
 
     /// Reaps orphans, and probes daemons that were stopped by a signal.
-    fn look_after_children(&mut self) {
-        let known = self.known();
-        orphans::reap(|pid| known.contains(&pid));
-        for (name, generation) in self.children.halted() {
+    fn on_sigchld(&mut self) {
+        let known_pids = self.known_pids();
+        orphans::reap(|pid| known_pids.contains(&pid));
+        for (name, generation) in self.children.stopped_by_signal() {
             tracing::warn!(%name, "process was stopped by a signal, probing it");
-            self.table.hear(self.now(), name, generation, Fact::Halted);
+            self.table.apply_event(self.now(), name, generation, ProcessEvent::StoppedBySignal);
         }
     }
 
     /// The first signal stops the node gracefully. The second shortens all deadlines to one second. The third kills the daemons.
-    fn stop_signal(&mut self) {
-        let signals = self.leaving.signal();
-        self.first = None;
-        self.notifier.stopping();
+    fn on_stop_signal(&mut self) {
+        let signal_count = self.shutdown.record_signal();
+        self.first_start = None;
+        self.notifier.notify_stopping();
         if self.table.is_down() {
-            self.leaving.finish();
+            self.shutdown.finish();
             return;
         }
-        let asked = pb::OpRequest { fast: signals == 2, now: signals > 2, ..Default::default() };
-        self.console.line(match signals {
+        let params = pb::OpRequest { fast: signal_count == 2, now: signal_count > 2, ..Default::default() };
+        self.console.print_line(match signal_count {
             1 => "stopping: signal again for deadlines of 1 s",
             2 => "stopping fast: signal again to kill",
             _ => "killing",
         });
-        if let Err(refusal) = self.begin(Request { kind: Kind::Stop, asked }) {
+        if let Err(refusal) = self.begin_op(Request { kind: OpKind::Stop, params }) {
             tracing::error!(%refusal, "stop refused");
         }
     }
 
     /// Writes the state of all instances as one event. The node goes on.
-    fn dump(&self) {
+    fn dump_state(&self) {
         let instances: Vec<_> = self.table.instances().collect();
         let text = serde_json::to_string(&instances).unwrap_or_else(|e| e.to_string());
-        self.event(None, "supervisor", Cause::Supervisor, None, text);
+        self.record_event(None, "supervisor", EventCause::Supervisor, None, text);
     }
 
     /// Reopens the supervisor's own log. The event file is opened for each write, and moved logs of daemons are detected separately.
     fn reopen_log(&mut self) {
         match crate::observe::logs::reopen(&self.config) {
-            Ok(()) => self.event(None, "supervisor", Cause::Supervisor, None, "logs reopened".into()),
+            Ok(()) => self.record_event(None, "supervisor", EventCause::Supervisor, None, "logs reopened".into()),
             Err(err) => tracing::warn!(%err, "log not reopened"),
         }
     }

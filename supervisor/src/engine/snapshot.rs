@@ -6,37 +6,37 @@ use std::time::Instant;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::InstanceName;
 
-use crate::observe::timing::Timing;
-use crate::table::{InstanceView, Overall};
+use crate::observe::timing::StartTiming;
+use crate::table::{InstanceView, NodeState};
 
 /// Data from which the control thread answers queries.
 #[derive(Debug, Clone)]
 pub struct Snapshot {
-    pub taken: Instant,
+    pub taken_at: Instant,
     /// State of the whole node.
-    pub overall: Overall,
+    pub overall: NodeState,
     pub instances: Vec<InstanceView>,
     /// Status of the node, with all operations that run, wait or ended recently. Without the instances.
     pub node: pb::Snapshot,
     /// `demo.kill`: whether the demo pages may kill workers.
-    pub kill: bool,
+    pub allow_kill: bool,
     /// Instances that run with an old configuration.
-    pub behind: Vec<InstanceName>,
+    pub stale_instances: Vec<InstanceName>,
     /// Timing of the last starts, latest first.
-    pub starts: Arc<Vec<Timing>>,
+    pub start_history: Arc<Vec<StartTiming>>,
 }
 
 impl Snapshot {
     /// Snapshot before anything is known.
     pub(crate) fn empty() -> Self {
         Self {
-            taken: Instant::now(),
-            overall: Overall::Down,
+            taken_at: Instant::now(),
+            overall: NodeState::Down,
             instances: Vec::new(),
             node: pb::Snapshot::default(),
-            kill: false,
-            behind: Vec::new(),
-            starts: Arc::default(),
+            allow_kill: false,
+            stale_instances: Vec::new(),
+            start_history: Arc::default(),
         }
     }
 }

@@ -17,41 +17,41 @@ use wk_types::{Daemon, InstanceName};
 
 use crate::config::Config;
 use crate::engine::cgroup::Cgroups;
-use crate::engine::listeners::Copies;
+use crate::engine::listeners::ListenerFds;
 use crate::engine::sandbox;
-use crate::engine::stranded;
-use crate::engine::sys::{EXECUTE, LaunchError, Program};
-use crate::limits::LINK_BACKLOG;
-use crate::observe::logs::Position;
+use crate::engine::store_links;
+use crate::engine::sys::{EXEC_STEP, LaunchError, Program};
+use crate::observe::logs::LogPosition;
+use crate::resource_limits::LINK_BACKLOG;
 use crate::spec::DaemonSpec;
 use crate::table::cause::Cause;
 use crate::takeover::marker::Marker;
 
 /// A process that was just started.
 #[derive(Debug)]
-pub struct Spawned {
+pub struct SpawnedProcess {
     /// Process id, which stays valid until the supervisor reaps the process.
     pub pid: Pid,
     /// Descriptor for signals and for waiting.
     pub pidfd: OwnedFd,
     /// Log position at which the lines of this process begin. `None`: they are in another log file.
-    pub log_begin: Option<Position>,
+    pub log_start: Option<LogPosition>,
     /// Time from the clone of the child until its program runs.
-    pub exec: Duration,
+    pub exec_time: Duration,
 }
 
 /// Generation to start, and what it needs.
 #[derive(Debug)]
-pub struct Order<'a> {
+pub struct SpawnRequest<'a> {
     pub config: &'a Config,
     /// Name and generation, and the identity with which it answers health checks.
     pub marker: &'a Marker,
     /// Number of slots in its pool.
     pub slots: u16,
     /// Whether the last generation was killed from outside. If so, the daemon does not blame the item that it was handling.
-    pub killed: bool,
+    pub last_was_killed: bool,
     /// Public listeners by name.
-    pub public: Copies,
+    pub listeners: ListenerFds,
     /// Where to create its control group.
     pub cgroups: Option<&'a Cgroups>,
 }
@@ -62,91 +62,98 @@ pub struct Order<'a> {
 /// # Errors
 /// [`Cause::Spawn`]. It is permanent if the daemon is not part of this node, an argument contains a zero byte, or the binary cannot be
 /// executed. After any other error, a retry may succeed.
-pub fn spawn(mut order: Order<'_>) -> Result<Spawned, Cause> {
-    let config = order.config;
-    let name = order.marker.name;
-    let generation = order.marker.generation;
-    let spec = config.spec.daemons.get(&name.daemon).ok_or_else(|| permanent(format!("{name}: not part of this node")))?;
+pub fn spawn(mut request: SpawnRequest<'_>) -> Result<SpawnedProcess, Cause> {
+    let config = request.config;
+    let name = request.marker.name;
+    let generation = request.marker.generation;
+    let spec = config.spec.daemons.get(&name.daemon).ok_or_else(|| permanent_error(format!("{name}: not part of this node")))?;
     let exe = config.programs.path(spec.binary);
     if name.daemon == Daemon::Cluster {
-        stranded::link(config, Path::new(stranded::THEN)).map_err(|e| passing("stores", &e))?;
+        store_links::link_stores(config, Path::new(store_links::LEGACY_WORKING_DIR)).map_err(|e| transient_error("stores", &e))?;
     }
     let lock = take_lock(&config.runtime_dir.join("l").join(format!("{name}.lock")))?;
-    let (health, _) = config.sockets(name, generation);
+    let (health, _) = config.socket_paths(name, generation);
     let mut fds: Vec<(String, OwnedFd)> = vec![
-        ("log".into(), bound(&config.log_socket(name, generation), Type::DGRAM).map_err(|e| passing("log socket", &e))?.into()),
-        ("config".into(), sealed(&config.json).map_err(|e| passing("configuration descriptor", &e))?),
-        ("health".into(), listener(&health).map_err(|e| passing(&health.display().to_string(), &e))?),
+        (
+            "log".into(),
+            bind_unix(&config.log_socket_path(name, generation), Type::DGRAM).map_err(|e| transient_error("log socket", &e))?.into(),
+        ),
+        ("config".into(), sealed_memfd(&config.json).map_err(|e| transient_error("configuration descriptor", &e))?),
+        ("health".into(), listen_unix(&health).map_err(|e| transient_error(&health.display().to_string(), &e))?),
         ("lock".into(), lock.into()),
     ];
-    for daemon in config.spec.housed(name.daemon) {
-        let (_, link) = config.sockets(InstanceName { daemon, ..name }, generation);
-        fds.push((link_name(spec, daemon), listener(&link).map_err(|e| passing(&link.display().to_string(), &e))?));
+    for daemon in config.spec.daemons_in_process(name.daemon) {
+        let (_, link) = config.socket_paths(InstanceName { daemon, ..name }, generation);
+        fds.push((link_name(spec, daemon), listen_unix(&link).map_err(|e| transient_error(&link.display().to_string(), &e))?));
     }
-    fds.extend(std::mem::take(&mut order.public).into_iter().map(|(n, fd)| (n.to_owned(), fd)));
-    let (log, log_begin) = open_log(&config.log_path(name)).or_else(|e| our_log(name, &e)).map_err(|e| passing("log", &e))?;
-    let errors = log.try_clone().map_err(|e| passing("log", &e))?;
-    let null = File::open("/dev/null").map_err(|e| passing("/dev/null", &e))?;
-    let group = order.cgroups.map(|c| c.make(&c.leaf(name), &spec.policy)).transpose().map_err(|e| passing("control group", &e))?;
-    let words = std::iter::once(exe.as_os_str()).chain(spec.args.iter().map(OsStr::new));
+    fds.extend(std::mem::take(&mut request.listeners).into_iter().map(|(n, fd)| (n.to_owned(), fd)));
+    let (log, log_start) = open_log(&config.log_path(name)).or_else(|e| fallback_log(name, &e)).map_err(|e| transient_error("log", &e))?;
+    let stderr_log = log.try_clone().map_err(|e| transient_error("log", &e))?;
+    let null = File::open("/dev/null").map_err(|e| transient_error("/dev/null", &e))?;
+    let cgroup_procs = request
+        .cgroups
+        .map(|c| c.create_leaf(&c.leaf(name), &spec.policy))
+        .transpose()
+        .map_err(|e| transient_error("control group", &e))?;
+    let argv = std::iter::once(exe.as_os_str()).chain(spec.args.iter().map(OsStr::new));
     let program = Program {
         path: c_string(exe.as_os_str())?,
-        args: words.map(c_string).collect::<Result<_, _>>()?,
-        env: environment(&order, &fds).iter().map(|pair| c_string(pair)).collect::<Result<_, _>>()?,
-        fds: (0..).zip([null.into(), log.into(), errors.into()].into_iter().chain(fds.into_iter().map(|(_, fd)| fd))).collect(),
-        group,
-        fence: sandbox::of(config, name.daemon).map_err(|e| passing("rules for writing", &e))?,
+        args: argv.map(c_string).collect::<Result<_, _>>()?,
+        env: environment(&request, &fds).iter().map(|pair| c_string(pair)).collect::<Result<_, _>>()?,
+        fds: (0..).zip([null.into(), log.into(), stderr_log.into()].into_iter().chain(fds.into_iter().map(|(_, fd)| fd))).collect(),
+        cgroup_procs,
+        landlock_ruleset: sandbox::ruleset_for(config, name.daemon).map_err(|e| transient_error("rules for writing", &e))?,
         files_max: spec.policy.files_max,
         oom_score: spec.oom_score,
-        dies_with: (spec.policy.orphans == Orphans::Kill).then(rustix::process::getpid),
+        parent_pid: (spec.policy.orphans == Orphans::Kill).then(rustix::process::getpid),
     };
-    let began = Instant::now();
+    let started_at = Instant::now();
     let (pid, pidfd) = program.launch().map_err(|e| launch_error(&exe, &e))?;
-    Ok(Spawned { pid, pidfd, log_begin, exec: began.elapsed() })
+    Ok(SpawnedProcess { pid, pidfd, log_start, exec_time: started_at.elapsed() })
 }
 
 /// Environment as `KEY=value`: inherited variables, and those that every daemon expects from its supervisor.
-fn environment(order: &Order<'_>, fds: &[(String, OwnedFd)]) -> Vec<OsString> {
-    let inherited = order.config.child_env.iter().map(|(key, value)| format!("{key}={value}").into());
-    let killed = order.killed.then(|| "WK_LAST_END=killed".into());
+fn environment(request: &SpawnRequest<'_>, fds: &[(String, OwnedFd)]) -> Vec<OsString> {
+    let inherited = request.config.child_env.iter().map(|(key, value)| format!("{key}={value}").into());
+    let killed_var = request.last_was_killed.then(|| "WK_LAST_END=killed".into());
     // A backup includes the configuration file.
-    let file = order.config.source.file.as_ref().filter(|_| order.marker.name.daemon == Daemon::Cluster);
+    let file = request.config.source.file.as_ref().filter(|_| request.marker.name.daemon == Daemon::Cluster);
     let file = file.and_then(|file| std::path::absolute(file).ok()).map(|file| {
-        let mut named = OsString::from("WK_CONFIG_FILE=");
-        named.push(file);
-        named
+        let mut var = OsString::from("WK_CONFIG_FILE=");
+        var.push(file);
+        var
     });
     let names: Vec<&str> = fds.iter().map(|(n, _)| n.as_str()).collect();
     let mut runtime = OsString::from("WK_RUNTIME=");
-    runtime.push(&order.config.runtime_dir);
-    let own = [
+    runtime.push(&request.config.runtime_dir);
+    let supervisor_vars = [
         runtime,
-        format!("WK_INSTANCE={}", order.marker.identity()).into(),
-        format!("WK_SLOTS={}", order.slots).into(),
+        format!("WK_INSTANCE={}", request.marker.identity()).into(),
+        format!("WK_SLOTS={}", request.slots).into(),
         format!("WK_LISTEN_FDS={}", fds.len()).into(),
         format!("WK_LISTEN_FDNAMES={}", names.join(":")).into(),
     ];
-    inherited.chain(killed).chain(file).chain(own).collect()
+    inherited.chain(killed_var).chain(file).chain(supervisor_vars).collect()
 }
 
 fn c_string(text: &OsStr) -> Result<CString, Cause> {
-    CString::new(text.as_bytes()).map_err(|_| permanent(format!("{} holds a zero byte", text.display())))
+    CString::new(text.as_bytes()).map_err(|_| permanent_error(format!("{} holds a zero byte", text.display())))
 }
 
 /// Name of the socket on which other daemons connect: `link`, or `link.<pool>` in a process with several pools.
 fn link_name(spec: &DaemonSpec, daemon: Daemon) -> String {
     match daemon {
-        Daemon::Worker(pool) if !spec.hosts.is_empty() => format!("link.{}", pool.name()),
+        Daemon::Worker(pool) if !spec.hosted.is_empty() => format!("link.{}", pool.name()),
         _ => "link".into(),
     }
 }
 
-fn permanent(text: String) -> Cause {
+fn permanent_error(text: String) -> Cause {
     Cause::Spawn { text, permanent: true }
 }
 
 /// Failure of a step that may succeed later.
-pub fn passing(step: &str, error: &io::Error) -> Cause {
+pub fn transient_error(step: &str, error: &io::Error) -> Cause {
     let text = match Errno::from_io_error(error) {
         Some(Errno::MFILE | Errno::NFILE) => format!("spawn:EMFILE: no more descriptors (RLIMIT_NOFILE, fs.file-max): {step}: {error}"),
         _ => format!("{step}: {error}"),
@@ -160,24 +167,28 @@ fn launch_error(exe: &Path, error: &LaunchError) -> Cause {
     let text = match errno {
         Some(Errno::AGAIN) => format!("spawn:EAGAIN: no more processes (pids.max of the cgroup, RLIMIT_NPROC, kernel.pid_max): {error}"),
         Some(Errno::NOMEM) => format!("spawn:ENOMEM: no memory for a process (memory.max of the cgroup, overcommit): {error}"),
-        _ if step == EXECUTE => format!("cannot execute {}: {error}", exe.display()),
-        _ => return passing(step, error),
+        _ if step == EXEC_STEP => format!("cannot execute {}: {error}", exe.display()),
+        _ => return transient_error(step, error),
     };
-    let permanent = step == EXECUTE
+    let permanent = step == EXEC_STEP
         && matches!(errno, Some(Errno::NOENT | Errno::ACCESS | Errno::NOEXEC | Errno::NOTDIR | Errno::ISDIR | Errno::LOOP | Errno::LIBBAD));
     Cause::Spawn { text, permanent }
 }
 
 /// Takes the lock of an instance. It is released when the last process that inherited it has ended.
 fn take_lock(path: &Path) -> Result<File, Cause> {
-    let file =
-        OpenOptions::new().create(true).truncate(false).write(true).open(path).map_err(|e| passing(&path.display().to_string(), &e))?;
+    let file = OpenOptions::new()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .open(path)
+        .map_err(|e| transient_error(&path.display().to_string(), &e))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => {
             Err(Cause::Spawn { text: format!("{} is held by another process of this instance", path.display()), permanent: false })
         }
-        Err(TryLockError::Error(e)) => Err(passing(&path.display().to_string(), &e)),
+        Err(TryLockError::Error(e)) => Err(transient_error(&path.display().to_string(), &e)),
     }
 }
 
@@ -189,7 +200,7 @@ pub fn nonce() -> io::Result<u64> {
 }
 
 /// Creates a sealed (read-only) memfd with this text.
-fn sealed(text: &str) -> io::Result<OwnedFd> {
+fn sealed_memfd(text: &str) -> io::Result<OwnedFd> {
     let fd = rustix::fs::memfd_create("wk-config", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
     let mut file = File::from(fd);
     file.write_all(text.as_bytes())?;
@@ -198,15 +209,15 @@ fn sealed(text: &str) -> io::Result<OwnedFd> {
     Ok(file.into())
 }
 
-/// Creates a socket for this generation. Only the child accepts on it, so no other process can answer.
-fn listener(path: &Path) -> io::Result<OwnedFd> {
-    let socket = bound(path, Type::STREAM)?;
+/// Creates a socket for this generation. Only the child accepts on it, so no other process ca response.
+fn listen_unix(path: &Path) -> io::Result<OwnedFd> {
+    let socket = bind_unix(path, Type::STREAM)?;
     socket.listen(LINK_BACKLOG)?;
     Ok(socket.into())
 }
 
 /// Binds a socket, and replaces one that an earlier supervisor left there.
-fn bound(path: &Path, kind: Type) -> io::Result<Socket> {
+fn bind_unix(path: &Path, kind: Type) -> io::Result<Socket> {
     let socket = Socket::new(Domain::UNIX, kind.nonblocking(), None)?;
     let addr = SockAddr::unix(path)?;
     match socket.bind(&addr) {
@@ -214,47 +225,47 @@ fn bound(path: &Path, kind: Type) -> io::Result<Socket> {
             fs::remove_file(path)?;
             socket.bind(&addr)?;
         }
-        bound => bound?,
+        result => result?,
     }
     Ok(socket)
 }
 
 /// Falls back to the supervisor's log, because a missing log folder must not keep a daemon from starting.
-fn our_log(name: InstanceName, error: &io::Error) -> io::Result<(File, Option<Position>)> {
+fn fallback_log(name: InstanceName, error: &io::Error) -> io::Result<(File, Option<LogPosition>)> {
     tracing::warn!(%name, err = error as &dyn std::error::Error, "log cannot be opened, using the supervisor's log");
     Ok((File::from(rustix::io::fcntl_dupfd_cloexec(io::stderr(), 0)?), None))
 }
 
 /// Opens a log to append to it. Also returns the position at which the new lines begin.
-fn open_log(path: &Path) -> io::Result<(File, Option<Position>)> {
+fn open_log(path: &Path) -> io::Result<(File, Option<LogPosition>)> {
     let file = OpenOptions::new().create(true).append(true).open(path)?;
-    let begin = Position::end_of(&file)?;
-    Ok((file, Some(begin)))
+    let start = LogPosition::end_of(&file)?;
+    Ok((file, Some(start)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn failed(step: &'static str, errno: i32) -> Cause {
+    fn launch_failure(step: &'static str, errno: i32) -> Cause {
         launch_error(Path::new("/x/wk-api"), &LaunchError { step, source: io::Error::from_raw_os_error(errno) })
     }
 
     #[test]
-    fn row_30_a_fork_that_fails_is_tried_again_and_names_the_limit() {
-        let cause = |errno| failed("clone", errno);
+    fn row_30_failed_fork_is_transient_and_names_the_limit() {
+        let cause = |errno| launch_failure("clone", errno);
         for (errno, name) in [(libc::EAGAIN, "spawn:EAGAIN"), (libc::ENOMEM, "spawn:ENOMEM"), (libc::EMFILE, "spawn:EMFILE")] {
             let cause = cause(errno);
-            assert!(!cause.permanent() && cause.to_string().starts_with(name), "{cause}");
+            assert!(!cause.is_permanent() && cause.to_string().starts_with(name), "{cause}");
         }
         assert!(cause(libc::EAGAIN).to_string().contains("pids.max"), "{}", cause(libc::EAGAIN));
     }
 
     #[test]
-    fn row_7_what_cannot_be_executed_is_not_tried_again() {
+    fn row_7_exec_failure_is_permanent() {
         for errno in [libc::ENOENT, libc::EACCES, libc::ENOEXEC, libc::ELIBBAD] {
-            let cause = failed(EXECUTE, errno);
-            assert!(cause.permanent() && cause.to_string().contains("/x/wk-api"), "{cause}");
+            let cause = launch_failure(EXEC_STEP, errno);
+            assert!(cause.is_permanent() && cause.to_string().contains("/x/wk-api"), "{cause}");
         }
     }
 }

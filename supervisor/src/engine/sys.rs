@@ -15,7 +15,7 @@ use rustix::process::{Pid, Resource, Rlimit, WaitId, WaitIdOptions, waitid};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use crate::limits::LOW_FDS;
+use crate::resource_limits::RESERVED_LOW_FDS;
 
 /// A program to execute in a child. Everything is prepared in advance, because until its exec the child shares the supervisor's memory and
 /// may only make system calls.
@@ -29,16 +29,16 @@ pub(crate) struct Program {
     /// Descriptors for the child, by their number there.
     pub(crate) fds: Vec<(i32, OwnedFd)>,
     /// `cgroup.procs` of its control group.
-    pub(crate) group: Option<File>,
+    pub(crate) cgroup_procs: Option<File>,
     /// Landlock rules for it and all processes that it starts.
-    pub(crate) fence: Option<OwnedFd>,
+    pub(crate) landlock_ruleset: Option<OwnedFd>,
     /// Limit of open files.
     pub(crate) files_max: Option<u64>,
     /// `oom_score_adj`: the process with the highest score is killed first when memory runs out. Raising the score needs no privilege. If
     /// lowering it is not allowed, it stays unchanged.
     pub(crate) oom_score: i16,
     /// Pid of its parent. If set, the kernel sends the child a SIGTERM when the thread that started it ends.
-    pub(crate) dies_with: Option<Pid>,
+    pub(crate) parent_pid: Option<Pid>,
 }
 
 /// A step of the start failed. No process is left.
@@ -51,7 +51,7 @@ pub(crate) struct LaunchError {
 }
 
 /// Name of the step that executes the program. Its error is about the file.
-pub(crate) const EXECUTE: &str = "execve";
+pub(crate) const EXEC_STEP: &str = "execve";
 
 impl LaunchError {
     fn new(step: &'static str, source: impl Into<io::Error>) -> Self {
@@ -72,41 +72,41 @@ impl Program {
     /// The first step that failed. No process is left.
     #[expect(unsafe_code, reason = "clone has no safe wrapper")]
     pub(crate) fn launch(mut self) -> Result<(Pid, OwnedFd), LaunchError> {
-        for (_, fd) in self.fds.iter_mut().filter(|(_, fd)| fd.as_raw_fd() < LOW_FDS) {
+        for (_, fd) in self.fds.iter_mut().filter(|(_, fd)| fd.as_raw_fd() < RESERVED_LOW_FDS) {
             // Move the descriptor above the numbers that the child's descriptors get.
-            *fd = rustix::io::fcntl_dupfd_cloexec(&*fd, LOW_FDS).map_err(|e| LaunchError::new("descriptors", e))?;
+            *fd = rustix::io::fcntl_dupfd_cloexec(&*fd, RESERVED_LOW_FDS).map_err(|e| LaunchError::new("descriptors", e))?;
         }
         let pointers = |texts: &[CString]| texts.iter().map(|t| t.as_ptr()).chain([std::ptr::null()]).collect::<Vec<_>>();
         let setup = ChildSetup {
             args: pointers(&self.args),
             env: pointers(&self.env),
-            score: self.oom_score.to_string(),
-            ignored: &IGNORED,
+            oom_score: self.oom_score.to_string(),
+            ignored_signals: &IGNORED_SIGNALS,
             program: &self,
-            failed: OnceLock::new(),
+            failure: OnceLock::new(),
         };
         // The parent does not write to the stack, so pages that the child does not use cost nothing.
         let mut stack = Vec::<u128>::with_capacity(STACK_BYTES / size_of::<u128>());
-        let mut number: libc::c_int = -1;
+        let mut raw_pidfd: libc::c_int = -1;
         let flags = libc::CLONE_VM | libc::CLONE_VFORK | libc::CLONE_PIDFD | libc::SIGCHLD;
         // A signal handler in the child would run on the supervisor's memory.
         let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK).map_err(|e| LaunchError::new("signal mask", e))?;
         // SAFETY: `child_main` gets `setup`, which nothing changes while the child runs on this memory, because this thread sleeps until the child
-        // has executed a program or ended; the stack is aligned, lives as long, and is the child's alone; `number` is writable.
+        // has executed a program or ended; the stack is aligned, lives as long, and is the child's alone; `raw_pidfd` is writable.
         let pid = unsafe {
             let top = stack.spare_capacity_mut().as_mut_ptr_range().end;
-            libc::clone(child_main, top.cast(), flags, (&raw const setup).cast_mut().cast(), &raw mut number)
+            libc::clone(child_main, top.cast(), flags, (&raw const setup).cast_mut().cast(), &raw mut raw_pidfd)
         };
         let error = io::Error::last_os_error();
         mask.thread_set_mask().map_err(|e| LaunchError::new("signal mask", e))?;
         let Some(pid) = (pid > 0).then(|| Pid::from_raw(pid)).flatten() else { return Err(LaunchError::new("clone", error)) };
         // SAFETY: the kernel has just opened this pidfd for us, and nothing else owns it.
-        let handle = unsafe { OwnedFd::from_raw_fd(number) };
-        match setup.failed.into_inner() {
-            None => Ok((pid, handle)),
+        let pidfd = unsafe { OwnedFd::from_raw_fd(raw_pidfd) };
+        match setup.failure.into_inner() {
+            None => Ok((pid, pidfd)),
             Some((step, errno)) => {
-                let ended = waitid(WaitId::PidFd(handle.as_fd()), WaitIdOptions::EXITED);
-                ended.map_err(|e| LaunchError::new("waitid", e))?;
+                let result = waitid(WaitId::PidFd(pidfd.as_fd()), WaitIdOptions::EXITED);
+                result.map_err(|e| LaunchError::new("waitid", e))?;
                 Err(LaunchError::new(step, errno))
             }
         }
@@ -115,7 +115,7 @@ impl Program {
 
 /// Signals that the supervisor ignores. A program that it executes would ignore them too, because exec resets handlers but not ignored signals. They
 /// were already ignored when the supervisor started, or the standard library ignores them. If the set cannot be read, this lists all signals.
-static IGNORED: LazyLock<Vec<libc::c_int>> = LazyLock::new(|| {
+static IGNORED_SIGNALS: LazyLock<Vec<libc::c_int>> = LazyLock::new(|| {
     let mask = procfs::process::Process::myself().and_then(|own| own.status()).map_or(u64::MAX, |status| status.sigign);
     (1..=libc::SIGRTMAX()).filter(|signal| mask >> (signal - 1) & 1 == 1).collect()
 });
@@ -128,9 +128,9 @@ struct ChildSetup<'a> {
     program: &'a Program,
     args: Vec<*const libc::c_char>,
     env: Vec<*const libc::c_char>,
-    score: String,
-    ignored: &'a [libc::c_int],
-    failed: OnceLock<(&'static str, Errno)>,
+    oom_score: String,
+    ignored_signals: &'a [libc::c_int],
+    failure: OnceLock<(&'static str, Errno)>,
 }
 
 /// Runs in the child until the exec.
@@ -138,8 +138,8 @@ struct ChildSetup<'a> {
 extern "C" fn child_main(setup: *mut libc::c_void) -> libc::c_int {
     // SAFETY: the parent passed a `ChildSetup` that lives until we have left its memory.
     let setup = unsafe { &*setup.cast::<ChildSetup<'_>>() };
-    if let Err(failed) = setup.prepare() {
-        setup.failed.set(failed).unwrap_or_default();
+    if let Err(failure) = setup.prepare() {
+        setup.failure.set(failure).unwrap_or_default();
     }
     // SAFETY: ends only this process, and does not run the exit handlers of the parent.
     unsafe { libc::_exit(127) }
@@ -149,49 +149,49 @@ impl ChildSetup<'_> {
     /// Makes system calls only: it neither allocates nor takes a lock. Returns only on failure.
     #[expect(unsafe_code, reason = "sigaction, dup2 and execve have no safe wrappers that do not allocate")]
     fn prepare(&self) -> Result<(), (&'static str, Errno)> {
-        let at = |step: &'static str| move |e: Errno| (step, e);
-        let last = || Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::INVAL);
-        for signal in self.ignored {
+        let step_error = |step: &'static str| move |e: Errno| (step, e);
+        let last_errno = || Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::INVAL);
+        for signal in self.ignored_signals {
             // SAFETY: the default action is valid for every signal.
             unsafe { libc::signal(*signal, libc::SIG_DFL) };
         }
-        rustix::process::setsid().map_err(at("setsid"))?;
-        if let Some(group) = &self.program.group {
-            rustix::io::write(group, b"0").map_err(at("control group"))?;
+        rustix::process::setsid().map_err(step_error("setsid"))?;
+        if let Some(cgroup_procs) = &self.program.cgroup_procs {
+            rustix::io::write(cgroup_procs, b"0").map_err(step_error("control group"))?;
         }
-        if let Ok(score) = rustix::fs::open(c"/proc/self/oom_score_adj", OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty()) {
-            rustix::io::write(&score, self.score.as_bytes()).unwrap_or_default();
+        if let Ok(oom_score) = rustix::fs::open(c"/proc/self/oom_score_adj", OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty()) {
+            rustix::io::write(&oom_score, self.oom_score.as_bytes()).unwrap_or_default();
         }
         if let Some(max) = self.program.files_max {
             let limit = Rlimit { current: Some(max), maximum: Some(max) };
-            rustix::process::setrlimit(Resource::Nofile, limit).map_err(at("limit of descriptors"))?;
+            rustix::process::setrlimit(Resource::Nofile, limit).map_err(step_error("limit of descriptors"))?;
         }
-        if let Some(parent) = self.program.dies_with {
-            let set = nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGTERM);
-            set.map_err(|e| ("signal of the parent's death", Errno::from_raw_os_error(e as i32)))?;
+        if let Some(parent) = self.program.parent_pid {
+            let result = nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGTERM);
+            result.map_err(|e| ("signal of the parent's death", Errno::from_raw_os_error(e as i32)))?;
             // The parent may have died before this call, and then no signal would come.
             if rustix::process::getppid() != Some(parent) {
                 return Err(("parent", Errno::SRCH));
             }
         }
         nix::sys::prctl::set_no_new_privs().map_err(|e| ("no_new_privs", Errno::from_raw_os_error(e as i32)))?;
-        if let Some(fence) = &self.program.fence {
+        if let Some(landlock_ruleset) = &self.program.landlock_ruleset {
             // SAFETY: the arguments are plain numbers, and the kernel does not use the descriptor after the call.
-            if unsafe { libc::syscall(libc::SYS_landlock_restrict_self, fence.as_raw_fd(), 0) } != 0 {
-                return Err(("landlock", last()));
+            if unsafe { libc::syscall(libc::SYS_landlock_restrict_self, landlock_ruleset.as_raw_fd(), 0) } != 0 {
+                return Err(("landlock", last_errno()));
             }
         }
-        rustix::process::chdir(c"/").map_err(at("chdir"))?;
-        for (number, fd) in &self.program.fds {
+        rustix::process::chdir(c"/").map_err(step_error("chdir"))?;
+        for (raw_fd, fd) in &self.program.fds {
             // SAFETY: the child has its own descriptor table, and does not use the replaced descriptors afterwards.
-            if unsafe { libc::dup2(fd.as_raw_fd(), *number) } < 0 {
-                return Err(("dup2", last()));
+            if unsafe { libc::dup2(fd.as_raw_fd(), *raw_fd) } < 0 {
+                return Err(("dup2", last_errno()));
             }
         }
         SigSet::empty().thread_set_mask().map_err(|e| ("signal mask", Errno::from_raw_os_error(e as i32)))?;
         // SAFETY: both lists end with a null pointer and point to texts that live in the parent's memory.
         unsafe { libc::execve(self.program.path.as_ptr(), self.args.as_ptr(), self.env.as_ptr()) };
-        Err((EXECUTE, last()))
+        Err((EXEC_STEP, last_errno()))
     }
 }
 
@@ -200,22 +200,22 @@ impl ChildSetup<'_> {
 /// # Errors
 /// The number is not an open descriptor.
 #[expect(unsafe_code, reason = "a number from the command line becomes an owned descriptor")]
-pub(crate) fn inherited(number: i32) -> io::Result<OwnedFd> {
-    if !std::path::Path::new(&format!("/proc/self/fd/{number}")).exists() || number < 3 {
+pub(crate) fn take_inherited_fd(raw_fd: i32) -> io::Result<OwnedFd> {
+    if !std::path::Path::new(&format!("/proc/self/fd/{raw_fd}")).exists() || raw_fd < 3 {
         return Err(io::Error::from(io::ErrorKind::NotFound));
     }
     // SAFETY: it is open (just checked), it is not one of the standard three, and this runs before anything else opens or owns descriptors.
-    let fd = unsafe { OwnedFd::from_raw_fd(number) };
+    let fd = unsafe { OwnedFd::from_raw_fd(raw_fd) };
     rustix::io::fcntl_setfd(&fd, rustix::io::FdFlags::CLOEXEC)?;
     Ok(fd)
 }
 
 /// Closes every inherited descriptor above 2 on exec, so that daemons get only the descriptors that are meant for them.
 #[expect(unsafe_code, reason = "close_range has no safe wrapper")]
-pub(crate) fn seal_inherited() -> io::Result<()> {
+pub(crate) fn set_cloexec_on_all() -> io::Result<()> {
     // SAFETY: CLOSE_RANGE_CLOEXEC only sets a flag and closes nothing. The arguments are plain numbers.
-    let done = unsafe { libc::close_range(3, libc::c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC.cast_signed()) };
-    if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    let ret = unsafe { libc::close_range(3, libc::c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC.cast_signed()) };
+    if ret == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Supplementary groups of the process at the other end of a Unix socket, at the time when it connected (`SO_PEERGROUPS`).
@@ -226,9 +226,9 @@ pub(crate) fn peer_groups(socket: BorrowedFd<'_>) -> io::Result<Vec<u32>> {
         let mut bytes = libc::socklen_t::try_from(std::mem::size_of_val(groups.as_slice())).map_err(io::Error::other)?;
         let buffer = groups.as_mut_ptr().cast::<libc::c_void>();
         // SAFETY: `buffer` points to `bytes` writable bytes that live until the call returns, and `bytes` is a valid length in and out.
-        let done = unsafe { libc::getsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_PEERGROUPS, buffer, &raw mut bytes) };
+        let ret = unsafe { libc::getsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_PEERGROUPS, buffer, &raw mut bytes) };
         let count = bytes as usize / size_of::<u32>();
-        if done == 0 {
+        if ret == 0 {
             groups.truncate(count);
             return Ok(groups);
         }
@@ -248,27 +248,27 @@ pub(crate) fn has_pidfd() -> bool {
 
 /// Whether the kernel gives information about a process through its pidfd.
 pub(crate) fn has_pidfd_info() -> bool {
-    let own = rustix::process::pidfd_open(rustix::process::getpid(), rustix::process::PidfdFlags::empty());
-    own.is_ok_and(|own| info(own.as_fd()).is_some())
+    let myself = rustix::process::pidfd_open(rustix::process::getpid(), rustix::process::PidfdFlags::empty());
+    myself.is_ok_and(|myself| pidfd_info(myself.as_fd()).is_some())
 }
 
 /// Whether the kernel has `close_range` with the flag that only sets close-on-exec.
 pub(crate) fn has_close_range() -> bool {
-    seal_inherited().is_ok()
+    set_cloexec_on_all().is_ok()
 }
 
 /// Whether io_uring can be used. The kernel, a container or a seccomp filter can forbid it.
 #[expect(unsafe_code, reason = "io_uring_setup has no safe wrapper here")]
 pub(crate) fn has_io_uring() -> bool {
     // SAFETY: with zero entries and no parameters the call fails and creates nothing. If io_uring is available, the error is EINVAL or EFAULT.
-    let done = unsafe { libc::syscall(libc::SYS_io_uring_setup, 0, std::ptr::null_mut::<libc::c_void>()) };
+    let ret = unsafe { libc::syscall(libc::SYS_io_uring_setup, 0, std::ptr::null_mut::<libc::c_void>()) };
     let errno = io::Error::last_os_error().raw_os_error();
-    done >= 0 || matches!(errno, Some(libc::EINVAL | libc::EFAULT))
+    ret >= 0 || matches!(errno, Some(libc::EINVAL | libc::EFAULT))
 }
 
 /// Registers a descriptor (a pidfd), to wait until it is readable.
 #[expect(unsafe_code, reason = "the runtime asks for a promise about the descriptor")]
-pub(crate) fn readable(fd: BorrowedFd<'_>) -> io::Result<AsyncFd<BorrowedFd<'_>>> {
+pub(crate) fn register_readable(fd: BorrowedFd<'_>) -> io::Result<AsyncFd<BorrowedFd<'_>>> {
     // SAFETY: the borrow keeps the descriptor open for the life of the result, and a `BorrowedFd` always gives the same number.
     let registered = unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) };
     registered.map_err(io::Error::from)
@@ -276,15 +276,15 @@ pub(crate) fn readable(fd: BorrowedFd<'_>) -> io::Result<AsyncFd<BorrowedFd<'_>>
 
 /// Exit status of a process that is not a child, after its parent has reaped it. Needs Linux 6.15. `None`: not known (yet).
 pub(crate) fn exit_status(pidfd: BorrowedFd<'_>) -> Option<ExitStatus> {
-    info(pidfd).filter(|info| info.mask & PIDFD_INFO_EXIT != 0).map(|info| ExitStatus::from_raw(info.exit_code))
+    pidfd_info(pidfd).filter(|info| info.mask & PIDFD_INFO_EXIT != 0).map(|info| ExitStatus::from_raw(info.exit_code))
 }
 
 #[expect(unsafe_code, reason = "PIDFD_GET_INFO has no safe wrapper")]
-fn info(pidfd: BorrowedFd<'_>) -> Option<PidfdInfo> {
+fn pidfd_info(pidfd: BorrowedFd<'_>) -> Option<PidfdInfo> {
     let mut info = PidfdInfo { mask: PIDFD_INFO_EXIT, ..PidfdInfo::default() };
     // SAFETY: the request number carries the size of `PidfdInfo`, which is laid out as the kernel's; it lives until the call returns.
-    let done = unsafe { libc::ioctl(pidfd.as_raw_fd(), PIDFD_GET_INFO, &raw mut info) };
-    (done == 0).then_some(info)
+    let ret = unsafe { libc::ioctl(pidfd.as_raw_fd(), PIDFD_GET_INFO, &raw mut info) };
+    (ret == 0).then_some(info)
 }
 
 /// `struct pidfd_info` of `linux/pidfd.h`, in its first published size.
@@ -320,21 +320,21 @@ mod tests {
                 args,
                 env: vec![text("A=b")],
                 fds,
-                group: None,
-                fence: None,
+                cgroup_procs: None,
+                landlock_ruleset: None,
                 files_max: Some(100),
                 oom_score: 7,
-                dies_with: None,
+                parent_pid: None,
             },
             out,
         )
     }
 
-    fn end(handle: &OwnedFd) -> Option<i32> {
-        waitid(WaitId::PidFd(handle.as_fd()), WaitIdOptions::EXITED).unwrap().unwrap().exit_status()
+    fn wait_exit_code(pidfd: &OwnedFd) -> Option<i32> {
+        waitid(WaitId::PidFd(pidfd.as_fd()), WaitIdOptions::EXITED).unwrap().unwrap().exit_status()
     }
 
-    fn said(mut out: File) -> String {
+    fn read_output(mut out: File) -> String {
         let mut text = String::new();
         out.rewind().unwrap();
         out.read_to_string(&mut text).unwrap();
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_gets_what_it_is_given_and_nothing_of_ours() {
+    fn child_gets_only_its_configured_environment() {
         // Use `exec`, because the shell blocks signals for a moment while it starts a child.
         let script = "echo $A $$ $(cut -d' ' -f6 /proc/$$/stat) $(ulimit -n) $(cat /proc/$$/oom_score_adj) $PWD $HOME; \
                       [ /proc/$$/fd/3 -ef /proc/$$/fd/1 ] && echo passed; exec grep -E 'NoNewPrivs|SigBlk|SigIgn' /proc/self/status";
@@ -350,68 +350,65 @@ mod tests {
         // Pass a descriptor with a low number, which could collide with the numbers that the child gets.
         let low = rustix::io::fcntl_dupfd_cloexec(&out, 3).unwrap();
         program.fds.push((3, low));
-        let (pid, handle) = program.launch().unwrap();
-        assert_eq!(end(&handle), Some(0));
-        let text = said(out);
-        let number = pid.as_raw_nonzero();
-        assert!(text.starts_with(&format!("b {number} {number} 100 7 /\npassed\n")), "{text}");
+        let (pid, pidfd) = program.launch().unwrap();
+        assert_eq!(wait_exit_code(&pidfd), Some(0));
+        let text = read_output(out);
+        let raw_pid = pid.as_raw_nonzero();
+        assert!(text.starts_with(&format!("b {raw_pid} {raw_pid} 100 7 /\npassed\n")), "{text}");
         let field = |name: &str| u64::from_str_radix(text.lines().find_map(|l| l.strip_prefix(name)).unwrap().trim(), 16).unwrap();
         let pipe = 1 << (libc::SIGPIPE - 1);
         assert_eq!((field("NoNewPrivs:"), field("SigBlk:"), field("SigIgn:") & pipe), (1, 0, 0), "{text}");
     }
 
     #[test]
-    fn a_step_that_fails_leaves_no_process_and_is_named() {
-        let (nowhere, _out) = program("/nowhere/at/all", &[]);
-        let failed = nowhere.launch().unwrap_err();
-        assert_eq!((failed.step, failed.source.raw_os_error()), (EXECUTE, Some(libc::ENOENT)));
-        let (mut grouped, _out) = program("/bin/true", &[]);
-        grouped.group = Some(File::open("/dev/null").unwrap());
-        assert_eq!(grouped.launch().unwrap_err().step, "control group", "not open for writing");
+    fn launch_error_names_the_failed_step() {
+        let (missing, _out) = program("/nowhere/at/all", &[]);
+        let failure = missing.launch().unwrap_err();
+        assert_eq!((failure.step, failure.source.raw_os_error()), (EXEC_STEP, Some(libc::ENOENT)));
+        let (mut in_cgroup, _out) = program("/bin/true", &[]);
+        in_cgroup.cgroup_procs = Some(File::open("/dev/null").unwrap());
+        assert_eq!(in_cgroup.launch().unwrap_err().step, "control group", "not open for writing");
     }
 
     #[test]
-    fn a_program_writes_only_where_it_may_and_so_does_what_it_starts() {
+    fn landlock_limits_writes_of_child_and_descendants() {
         let (inside, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let script = "sh -c 'echo a > $0/sub/a && mv $0/sub/a $0/b && echo moved' $0; echo a > $1/a || echo outside; \
                       mv $0/b $1/b || echo kept; cat $0/b; ls -d $1; echo gone > /dev/null && echo null";
         let paths = [inside.path(), outside.path()].map(|p| p.to_str().unwrap());
         let (mut program, out) = program("/bin/sh", &["-c", script, paths[0], paths[1]]);
-        program.fence =
-            crate::engine::sandbox::fence(&[inside.path().join("sub"), inside.path().to_owned()], &["/dev/null".as_ref()]).unwrap();
-        if program.fence.is_none() {
+        program.landlock_ruleset =
+            crate::engine::sandbox::build_ruleset(&[inside.path().join("sub"), inside.path().to_owned()], &["/dev/null".as_ref()]).unwrap();
+        if program.landlock_ruleset.is_none() {
             return eprintln!("skipped: this kernel has no Landlock");
         }
-        let (_, handle) = program.launch().unwrap();
-        assert_eq!(end(&handle), Some(0));
-        assert_eq!(said(out), format!("moved\noutside\nkept\na\n{}\nnull\n", paths[1]));
+        let (_, pidfd) = program.launch().unwrap();
+        assert_eq!(wait_exit_code(&pidfd), Some(0));
+        assert_eq!(read_output(out), format!("moved\noutside\nkept\na\n{}\nnull\n", paths[1]));
     }
 
     #[test]
-    fn row_31_the_handle_comes_with_the_child() {
+    fn row_31_launch_returns_usable_pidfd() {
         let (sleeper, _out) = program("/bin/sleep", &["1000"]);
-        let (_, handle) = sleeper.launch().unwrap();
-        rustix::process::pidfd_send_signal(&handle, rustix::process::Signal::KILL).unwrap();
-        assert_eq!(
-            waitid(WaitId::PidFd(handle.as_fd()), WaitIdOptions::EXITED).unwrap().unwrap().terminating_signal(),
-            Some(libc::SIGKILL)
-        );
+        let (_, pidfd) = sleeper.launch().unwrap();
+        rustix::process::pidfd_send_signal(&pidfd, rustix::process::Signal::KILL).unwrap();
+        assert_eq!(waitid(WaitId::PidFd(pidfd.as_fd()), WaitIdOptions::EXITED).unwrap().unwrap().terminating_signal(), Some(libc::SIGKILL));
     }
 
     #[test]
-    fn row_41_a_bound_child_hears_of_the_end_of_the_thread_that_bore_it() {
-        let own = rustix::process::getpid();
+    fn row_41_child_gets_sigterm_when_parent_thread_exits() {
+        let myself = rustix::process::getpid();
         let (program, _out) = program("/bin/sleep", &["1000"]);
-        let born = std::thread::spawn(move || Program { dies_with: Some(own), ..program }.launch().unwrap());
-        let (_, handle) = born.join().unwrap();
-        let end = waitid(WaitId::PidFd(handle.as_fd()), WaitIdOptions::EXITED).unwrap().unwrap();
-        assert_eq!(end.terminating_signal(), Some(libc::SIGTERM));
+        let parent_thread = std::thread::spawn(move || Program { parent_pid: Some(myself), ..program }.launch().unwrap());
+        let (_, pidfd) = parent_thread.join().unwrap();
+        let status = waitid(WaitId::PidFd(pidfd.as_fd()), WaitIdOptions::EXITED).unwrap().unwrap();
+        assert_eq!(status.terminating_signal(), Some(libc::SIGTERM));
     }
 
     #[test]
-    fn row_41_a_child_whose_parent_is_gone_already_does_not_begin() {
+    fn row_41_launch_fails_if_parent_already_exited() {
         let (program, _out) = program("/bin/sleep", &["1000"]);
-        let failed = Program { dies_with: Some(Pid::INIT), ..program }.launch().unwrap_err();
-        assert_eq!((failed.step, failed.source.raw_os_error()), ("parent", Some(libc::ESRCH)));
+        let failure = Program { parent_pid: Some(Pid::INIT), ..program }.launch().unwrap_err();
+        assert_eq!((failure.step, failure.source.raw_os_error()), ("parent", Some(libc::ESRCH)));
     }
 }

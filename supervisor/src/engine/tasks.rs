@@ -9,18 +9,18 @@ use super::Msg;
 
 #[derive(Debug)]
 pub(super) struct Tasks {
-    engine: mpsc::Sender<Msg>,
+    engine_tx: mpsc::Sender<Msg>,
     running: JoinSet<()>,
 }
 
 impl Tasks {
-    pub(super) fn new(engine: mpsc::Sender<Msg>) -> Self {
-        Self { engine, running: JoinSet::new() }
+    pub(super) fn new(engine_tx: mpsc::Sender<Msg>) -> Self {
+        Self { engine_tx, running: JoinSet::new() }
     }
 
-    pub(super) fn run(&mut self, task: impl Future<Output = Msg> + Send + 'static) {
+    pub(super) fn spawn(&mut self, task: impl Future<Output = Msg> + Send + 'static) {
         while self.running.try_join_next().is_some() {}
-        let engine = self.engine.clone();
-        self.running.spawn(async move { engine.send(task.await).await.unwrap_or_default() });
+        let engine_tx = self.engine_tx.clone();
+        self.running.spawn(async move { engine_tx.send(task.await).await.unwrap_or_default() });
     }
 }

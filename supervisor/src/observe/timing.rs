@@ -6,20 +6,20 @@ use serde::{Deserialize, Serialize};
 use wk_proto::supervisor::v1 as pb;
 use wk_types::InstanceName;
 
-use crate::spec::Spec;
+use crate::spec::NodeSpec;
 use crate::table::backoff::Time;
-use crate::table::{Times, name_text};
+use crate::table::{StartTimes, name_text};
 
 /// Times of one instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Row {
+pub struct InstanceTiming {
     #[serde(with = "name_text")]
     pub name: InstanceName,
-    /// Waiting time: before its spawn, and after its first health answer until its requirements were ready.
+    /// Waiting time: before its spawn, and after its first health response until its requirements were ready.
     pub wait: Duration,
     /// Time of fork and exec.
     pub exec: Duration,
-    /// Time from exec to the first health answer.
+    /// Time from exec to the first health response.
     pub init: Duration,
     /// Time from activation to SERVING.
     pub handshake: Duration,
@@ -29,17 +29,17 @@ pub struct Row {
     pub critical: bool,
 }
 
-impl Row {
+impl InstanceTiming {
     /// Time in which the instance itself was working.
-    pub fn own(&self) -> Duration {
+    pub fn active_time(&self) -> Duration {
         self.exec + self.init + self.handshake
     }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Timing {
+pub struct StartTiming {
     /// Instances in the order in which they became ready.
-    pub rows: Vec<Row>,
+    pub rows: Vec<InstanceTiming>,
     /// Time until all required daemons were Ready.
     pub total: Duration,
     /// Time that the critical chain spent waiting for the supervisor: until its first process was running, and from each daemon's readiness
@@ -48,15 +48,16 @@ pub struct Timing {
     pub overhead: Option<Duration>,
 }
 
-impl Timing {
-    /// Builds the table from the phase times of a start that began at `began`. Leaves out instances that are not Ready, or were ready
+impl StartTiming {
+    /// Builds the table from the phase times of a start that began at `started_at`. Leaves out instances that are not Ready, or were ready
     /// before (adopted in the middle of a start).
-    pub fn build(spec: &Spec, began: Time, times: &[(InstanceName, Times)]) -> Self {
-        let mut rows: Vec<Row> = times.iter().filter_map(|(name, t)| row(*name, began, t)).collect();
+    pub fn build(spec: &NodeSpec, started_at: Time, times: &[(InstanceName, StartTimes)]) -> Self {
+        let mut rows: Vec<InstanceTiming> =
+            times.iter().filter_map(|(name, start_times)| build_row(*name, started_at, start_times)).collect();
         rows.sort_by_key(|r| (r.ready_at, r.name));
-        let required = |r: &&Row| spec.daemons.get(&r.name.daemon).is_some_and(|d| d.required);
+        let is_required = |r: &&InstanceTiming| spec.daemons.get(&r.name.daemon).is_some_and(|d| d.required);
         // If only optional daemons were started, the last of them ends the start.
-        let last = rows.iter().filter(required).max_by_key(|r| r.ready_at).or(rows.last()).cloned();
+        let last = rows.iter().filter(is_required).max_by_key(|r| r.ready_at).or(rows.last()).cloned();
         let total = last.as_ref().map_or(Duration::ZERO, |r| r.ready_at);
         let mut next = last.map(|r| r.name);
         let mut overhead = Duration::ZERO;
@@ -64,15 +65,15 @@ impl Timing {
             if let Some(row) = rows.iter_mut().find(|r| r.name == name) {
                 row.critical = true;
             }
-            next = decided_by(spec, &rows, times, name);
-            overhead += waited_for_us(began, times, name, next);
+            next = critical_predecessor(spec, &rows, times, name);
+            overhead += supervisor_overhead(started_at, times, name, next);
         }
         Self { rows, total, overhead: Some(overhead) }
     }
 
     /// Sum of the instances' own times. It does not predict a sequential start, because parallel processes slow each other down.
-    pub fn sum(&self) -> Duration {
-        self.rows.iter().map(Row::own).sum()
+    pub fn total_active_time(&self) -> Duration {
+        self.rows.iter().map(InstanceTiming::active_time).sum()
     }
 
     /// Message for the control socket. The columns of a row add up to `ready_at_us` exactly, because `wait_us` includes the rounding
@@ -90,7 +91,7 @@ impl Timing {
         pb::Timing {
             rows: rows.collect(),
             total_us: micros(self.total),
-            sum_us: micros(self.sum()),
+            sum_us: micros(self.total_active_time()),
             overhead_us: self.overhead.map(micros),
         }
     }
@@ -106,54 +107,65 @@ pub const PHASES: [&str; 5] = ["exec", "init", "wait", "handshake", "total"];
 
 /// Duration of each of [`PHASES`]. `None`: the instance is not ready yet.
 #[must_use]
-pub fn phases(t: &Times) -> Option<[Duration; PHASES.len()]> {
-    let row = row(InstanceName { daemon: wk_types::Daemon::Cluster, slot: 0 }, t.spawn, t)?;
+pub fn phases(start_times: &StartTimes) -> Option<[Duration; PHASES.len()]> {
+    let row = build_row(InstanceName { daemon: wk_types::Daemon::Cluster, slot: 0 }, start_times.spawn, start_times)?;
     Some([row.exec, row.init, row.wait, row.handshake, row.ready_at])
 }
 
-fn row(name: InstanceName, began: Time, t: &Times) -> Option<Row> {
-    let (up, ready) = (t.up?, t.ready.filter(|ready| *ready >= began)?);
-    let active = t.activate.unwrap_or(up).max(up);
-    Some(Row {
+fn build_row(name: InstanceName, started_at: Time, start_times: &StartTimes) -> Option<InstanceTiming> {
+    let (first_response, ready) = (start_times.first_response?, start_times.ready.filter(|ready| *ready >= started_at)?);
+    let active = start_times.activate.unwrap_or(first_response).max(first_response);
+    Some(InstanceTiming {
         name,
-        wait: t.spawn.saturating_sub(began) + active.saturating_sub(up),
-        exec: t.exec,
-        init: up.saturating_sub(t.spawn + t.exec),
+        wait: start_times.spawn.saturating_sub(started_at) + active.saturating_sub(first_response),
+        exec: start_times.exec,
+        init: first_response.saturating_sub(start_times.spawn + start_times.exec),
         handshake: ready.saturating_sub(active),
-        ready_at: ready.saturating_sub(began),
+        ready_at: ready.saturating_sub(started_at),
         critical: false,
     })
 }
 
 /// Instance whose readiness `name` was waiting for. `None`: it waited for none.
-fn decided_by(spec: &Spec, rows: &[Row], times: &[(InstanceName, Times)], name: InstanceName) -> Option<InstanceName> {
-    let (t, own) = (times_of(times, name)?, rows.iter().find(|r| r.name == name)?);
-    let earlier = rows.iter().filter(|r| !r.critical && r.ready_at <= own.ready_at);
-    let last = if t.activate? > t.up? {
+fn critical_predecessor(
+    spec: &NodeSpec,
+    rows: &[InstanceTiming],
+    times: &[(InstanceName, StartTimes)],
+    name: InstanceName,
+) -> Option<InstanceName> {
+    let (start_times, own_row) = (find_times(times, name)?, rows.iter().find(|r| r.name == name)?);
+    let earlier = rows.iter().filter(|r| !r.critical && r.ready_at <= own_row.ready_at);
+    let last = if start_times.activate? > start_times.first_response? {
         earlier.filter(|r| spec.requires(name.daemon).any(|daemon| daemon == r.name.daemon)).max_by_key(|r| r.ready_at)
     } else {
         // With a limit on parallel starts, an instance is spawned when another one has become ready.
-        let before_spawn = |r: &&Row| times_of(times, r.name).and_then(|other| other.ready).is_some_and(|ready| ready <= t.spawn);
-        earlier.filter(|r| spec.parallel.is_some() && before_spawn(r)).max_by_key(|r| r.ready_at)
+        let before_spawn =
+            |r: &&InstanceTiming| find_times(times, r.name).and_then(|other| other.ready).is_some_and(|ready| ready <= start_times.spawn);
+        earlier.filter(|r| spec.start_parallelism.is_some() && before_spawn(r)).max_by_key(|r| r.ready_at)
     };
     last.map(|r| r.name)
 }
 
-/// Time in which `name` waited for the supervisor to run its program or to activate it. It counts from the readiness of `decider`, and for
+/// Time in which `name` waited for the supervisor to run its program or to activate it. It counts from the readiness of `predecessor`, and for
 /// the first instance of the chain from the beginning of the start.
-fn waited_for_us(began: Time, times: &[(InstanceName, Times)], name: InstanceName, decider: Option<InstanceName>) -> Duration {
-    let Some(t) = times_of(times, name) else { return Duration::ZERO };
-    let since = decider.and_then(|decider| times_of(times, decider)?.ready).unwrap_or(began);
-    match t.activate {
-        Some(activate) if decider.is_some() && t.up < Some(activate) => activate.saturating_sub(since),
+fn supervisor_overhead(
+    started_at: Time,
+    times: &[(InstanceName, StartTimes)],
+    name: InstanceName,
+    predecessor: Option<InstanceName>,
+) -> Duration {
+    let Some(start_times) = find_times(times, name) else { return Duration::ZERO };
+    let since = predecessor.and_then(|predecessor| find_times(times, predecessor)?.ready).unwrap_or(started_at);
+    match start_times.activate {
+        Some(activate) if predecessor.is_some() && start_times.first_response < Some(activate) => activate.saturating_sub(since),
         // The time before a retry was spent on the daemon's crashes and backoff.
-        _ if t.retry => t.exec,
-        _ => (t.spawn + t.exec).saturating_sub(since),
+        _ if start_times.is_retry => start_times.exec,
+        _ => (start_times.spawn + start_times.exec).saturating_sub(since),
     }
 }
 
-fn times_of(times: &[(InstanceName, Times)], name: InstanceName) -> Option<&Times> {
-    times.iter().find(|(n, _)| *n == name).map(|(_, t)| t)
+fn find_times(times: &[(InstanceName, StartTimes)], name: InstanceName) -> Option<&StartTimes> {
+    times.iter().find(|(n, _)| *n == name).map(|(_, start_times)| start_times)
 }
 
 #[cfg(test)]
@@ -165,63 +177,70 @@ mod tests {
         Duration::from_millis(n)
     }
 
-    fn times(spawn: u64, up: u64, activate: u64, ready: u64) -> Times {
-        Times { spawn: ms(spawn), exec: ms(1), up: Some(ms(up)), activate: Some(ms(activate)), ready: Some(ms(ready)), retry: false }
+    fn times(spawn: u64, first_response: u64, activate: u64, ready: u64) -> StartTimes {
+        StartTimes {
+            spawn: ms(spawn),
+            exec: ms(1),
+            first_response: Some(ms(first_response)),
+            activate: Some(ms(activate)),
+            ready: Some(ms(ready)),
+            is_retry: false,
+        }
     }
 
     #[test]
-    fn marks_the_chain_and_sums_to_ready_at() {
-        let spec = Spec::standard(ms(60_000));
-        let at = |daemon| InstanceName { daemon, slot: 0 };
+    fn marks_critical_chain_and_rows_sum_to_ready_at() {
+        let spec = NodeSpec::standard(ms(60_000));
+        let instance = |daemon| InstanceName { daemon, slot: 0 };
         let input = [
-            (at(Daemon::Cluster), times(100, 110, 105, 500)),
-            (at(Daemon::Gateway), times(101, 120, 500, 550)),
-            (at(Daemon::Api), times(101, 600, 550, 610)),
+            (instance(Daemon::Cluster), times(100, 110, 105, 500)),
+            (instance(Daemon::Gateway), times(101, 120, 500, 550)),
+            (instance(Daemon::Api), times(101, 600, 550, 610)),
         ];
-        let timing = Timing::build(&spec, ms(100), &input);
+        let timing = StartTiming::build(&spec, ms(100), &input);
         assert_eq!(timing.total, ms(510));
         for row in &timing.rows {
-            assert_eq!(row.wait + row.own(), row.ready_at, "{row:?}");
+            assert_eq!(row.wait + row.active_time(), row.ready_at, "{row:?}");
         }
         let critical: Vec<_> = timing.rows.iter().filter(|r| r.critical).map(|r| r.name.daemon).collect();
         assert_eq!(critical, [Daemon::Api], "api was still initialising when its requirements were ready");
     }
 
     #[test]
-    fn follows_edges_that_made_it_wait() {
-        let spec = Spec::standard(ms(60_000));
-        let at = |daemon| InstanceName { daemon, slot: 0 };
-        let input = [(at(Daemon::Cluster), times(2, 10, 0, 400)), (at(Daemon::Gateway), times(0, 20, 403, 450))];
-        let timing = Timing::build(&spec, ms(0), &input);
+    fn critical_chain_follows_blocking_dependencies() {
+        let spec = NodeSpec::standard(ms(60_000));
+        let instance = |daemon| InstanceName { daemon, slot: 0 };
+        let input = [(instance(Daemon::Cluster), times(2, 10, 0, 400)), (instance(Daemon::Gateway), times(0, 20, 403, 450))];
+        let timing = StartTiming::build(&spec, ms(0), &input);
         assert_eq!(timing.overhead, Some(ms(2 + 1 + 3)), "the first fork, its exec, and the pause between ready and activated");
         assert!(timing.rows.iter().all(|r| r.critical));
-        assert_eq!(timing.sum(), ms(398 + 20 + 47));
+        assert_eq!(timing.total_active_time(), ms(398 + 20 + 47));
     }
 
     #[test]
-    fn the_chain_of_a_sequential_start_has_every_daemon() {
-        let spec = Spec { parallel: std::num::NonZeroU16::new(1), ..Spec::standard(ms(60_000)) };
-        let at = |daemon| InstanceName { daemon, slot: 0 };
+    fn sequential_start_puts_every_daemon_on_the_chain() {
+        let spec = NodeSpec { start_parallelism: std::num::NonZeroU16::new(1), ..NodeSpec::standard(ms(60_000)) };
+        let instance = |daemon| InstanceName { daemon, slot: 0 };
         let input = [
-            (at(Daemon::Cluster), times(0, 90, 1, 100)),
-            (at(Daemon::Gateway), times(102, 190, 103, 200)),
-            (at(Daemon::Api), times(203, 290, 204, 300)),
+            (instance(Daemon::Cluster), times(0, 90, 1, 100)),
+            (instance(Daemon::Gateway), times(102, 190, 103, 200)),
+            (instance(Daemon::Api), times(203, 290, 204, 300)),
         ];
-        let timing = Timing::build(&spec, ms(0), &input);
+        let timing = StartTiming::build(&spec, ms(0), &input);
         assert!(timing.rows.iter().all(|r| r.critical), "{timing:?}");
         assert_eq!(timing.overhead, Some(ms(1 + 3 + 4)));
     }
 
     #[test]
-    fn the_backoff_before_a_retry_is_not_overhead_of_the_supervisor() {
-        let cluster = (InstanceName { daemon: Daemon::Cluster, slot: 0 }, Times { retry: true, ..times(700, 790, 701, 800) });
-        assert_eq!(Timing::build(&Spec::standard(ms(60_000)), ms(0), &[cluster]).overhead, Some(ms(1)));
+    fn retry_backoff_is_not_supervisor_overhead() {
+        let cluster = (InstanceName { daemon: Daemon::Cluster, slot: 0 }, StartTimes { is_retry: true, ..times(700, 790, 701, 800) });
+        assert_eq!(StartTiming::build(&NodeSpec::standard(ms(60_000)), ms(0), &[cluster]).overhead, Some(ms(1)));
     }
 
     #[test]
-    fn a_start_of_an_optional_part_alone_has_a_total() {
+    fn start_of_only_optional_daemon_has_a_total() {
         let name = InstanceName { daemon: Daemon::PluginHost, slot: 0 };
-        let timing = Timing::build(&Spec::standard(ms(60_000)), ms(0), &[(name, times(0, 20, 0, 40))]);
+        let timing = StartTiming::build(&NodeSpec::standard(ms(60_000)), ms(0), &[(name, times(0, 20, 0, 40))]);
         assert_eq!(timing.total, ms(40));
     }
 }

@@ -11,22 +11,22 @@ use std::process::{Command, Stdio};
 use wk_config::{Config, ConfigError};
 use wk_types::{Daemon, InstanceName, Pool};
 
-use wk_ctl::installed::{CONFIG, SUPERVISOR, TARGET};
-use wk_ctl::names::unit;
+use wk_ctl::installation::{CONFIG_PATH, SUPERVISOR_UNIT, TARGET_UNIT};
+use wk_ctl::names::unit_name;
 
 /// Settings for the supervisor's unit that older versions of systemd do not know.
-const NEWER: &str = include_str!("../../../systemd/wukongim-254.conf");
+const NEWER_SYSTEMD_SETTINGS: &str = include_str!("../../../systemd/wukongim-254.conf");
 /// First version of systemd that knows all of them.
 const NEWER_VERSION: u32 = 254;
 /// File name of the drop-ins. It sorts before `override.conf` of `systemctl edit`, so the administrator's settings win.
-const NAME: &str = "50-configuration.conf";
+const DROP_IN_NAME: &str = "50-configuration.conf";
 
 /// Path of a file, relative to the output folder that systemd passes, and its content.
 type DropIn = (String, String);
 
 /// Drop-in that depends only on the version of systemd.
-pub fn by_version(version: u32) -> Option<DropIn> {
-    (version >= NEWER_VERSION).then(|| (format!("{SUPERVISOR}.d/50-{NEWER_VERSION}.conf"), NEWER.to_owned()))
+pub fn version_drop_in(version: u32) -> Option<DropIn> {
+    (version >= NEWER_VERSION).then(|| (format!("{SUPERVISOR_UNIT}.d/50-{NEWER_VERSION}.conf"), NEWER_SYSTEMD_SETTINGS.to_owned()))
 }
 
 /// Drop-ins that follow from the configuration: the target starts all configured workers, the sockets listen on the configured addresses, and the
@@ -35,20 +35,20 @@ pub fn by_version(version: u32) -> Option<DropIn> {
 pub fn drop_ins(config: &Config) -> Vec<DropIn> {
     let pools = [(Pool::User, config.workers.user), (Pool::Channel, config.workers.channel), (Pool::Push, config.workers.push)];
     // The target itself already names the first slot of each pool.
-    let further =
+    let extra_slots =
         pools.into_iter().flat_map(|(pool, slots)| (1..slots).map(move |slot| InstanceName { daemon: Daemon::Worker(pool), slot }));
-    let wants = further.map(|name| format!("Wants={}\n", unit(name))).collect();
+    let wants = extra_slots.map(|name| format!("Wants={}\n", unit_name(name))).collect();
     let manager = config.manager.on.then_some(config.manager.addr);
     let sockets = [
         ("wk-gateway.socket", [Some(config.addr), Some(config.ws_addr), config.wss_addr, config.tls_addr]),
         ("wk-api.socket", [Some(config.http_addr), manager, config.https_addr, config.clients_addr()]),
     ];
-    let mut files = vec![drop_in(TARGET, wants)];
+    let mut files = vec![drop_in(TARGET_UNIT, wants)];
     // An empty mount point would look like a node that has lost its log.
     let folders = [config.data_path(), config.raft_path()];
-    let mounts: String = folders.iter().filter_map(|folder| Some(format!("RequiresMountsFor={}\n", word(folder)?))).collect();
-    let cluster = unit(InstanceName { daemon: Daemon::Cluster, slot: 0 });
-    files.extend([SUPERVISOR, &cluster].map(|unit| drop_in(unit, mounts.clone())));
+    let mounts: String = folders.iter().filter_map(|folder| Some(format!("RequiresMountsFor={}\n", quote_path(folder)?))).collect();
+    let cluster = unit_name(InstanceName { daemon: Daemon::Cluster, slot: 0 });
+    files.extend([SUPERVISOR_UNIT, &cluster].map(|unit| drop_in(unit, mounts.clone())));
     for (socket, addresses) in sockets {
         let lines: String = addresses.iter().flatten().map(|addr| format!("ListenStream={addr}\n")).collect();
         files.push(drop_in(socket, format!("\n[Socket]\nListenStream=\n{lines}")));
@@ -57,15 +57,18 @@ pub fn drop_ins(config: &Config) -> Vec<DropIn> {
 }
 
 /// An absolute path as one word of a unit file, quoted and without specifiers (systemd.syntax(7), systemd.unit(5)).
-fn word(path: &Path) -> Option<String> {
+fn quote_path(path: &Path) -> Option<String> {
     let text = path.to_str().filter(|text| text.starts_with('/') && !text.contains(char::is_control))?;
     Some(format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%")))
 }
 
 fn drop_in(unit: &str, body: String) -> DropIn {
     // With `SourcePath=`, systemctl asks for `daemon-reload` after each edit of the configuration. Services read the file themselves.
-    let source = if unit.ends_with(".service") { String::new() } else { format!("SourcePath={CONFIG}\n") };
-    (format!("{unit}.d/{NAME}"), format!("# Made by `wksupervisor generator`; {CONFIG} is what to edit.\n[Unit]\n{source}{body}"))
+    let source = if unit.ends_with(".service") { String::new() } else { format!("SourcePath={CONFIG_PATH}\n") };
+    (
+        format!("{unit}.d/{DROP_IN_NAME}"),
+        format!("# Made by `wksupervisor generator`; {CONFIG_PATH} is what to edit.\n[Unit]\n{source}{body}"),
+    )
 }
 
 /// Reason why some files were not written.
@@ -88,8 +91,8 @@ pub enum GenerateError {
 /// # Errors
 /// [`GenerateError`]. All other files are written.
 pub fn run(dir: &Path) -> Result<(), GenerateError> {
-    let newer = by_version(version());
-    let config = wk_ctl::installed::config();
+    let newer = version_drop_in(systemd_version());
+    let config = wk_ctl::installation::load_config();
     let files = newer.into_iter().chain(config.iter().flat_map(drop_ins));
     for (name, text) in files {
         let path = dir.join(&name);
@@ -100,9 +103,9 @@ pub fn run(dir: &Path) -> Result<(), GenerateError> {
 }
 
 /// Version of systemd. 0: unknown. `systemctl --version` does not contact the manager, which is waiting for this generator.
-fn version() -> u32 {
-    let said = Command::new("systemctl").arg("--version").stdin(Stdio::null()).output().map(|o| o.stdout).unwrap_or_default();
-    parse_version(&String::from_utf8_lossy(&said))
+fn systemd_version() -> u32 {
+    let output = Command::new("systemctl").arg("--version").stdin(Stdio::null()).output().map(|o| o.stdout).unwrap_or_default();
+    parse_version(&String::from_utf8_lossy(&output))
 }
 
 /// Parses `systemd 252 (252.39-1~deb12u1)` or `systemd 257.7`.
@@ -120,55 +123,55 @@ mod tests {
         wk_config::load(&Inputs { file: Some(("w.yaml", text)), ..Inputs::default() }).unwrap().config
     }
 
-    fn text_of<'a>(files: &'a [DropIn], name: &str) -> &'a str {
+    fn file_text<'a>(files: &'a [DropIn], name: &str) -> &'a str {
         files.iter().find(|(n, _)| n == name).map(|(_, text)| text.as_str()).unwrap()
     }
 
     #[test]
-    fn every_configured_worker_is_wanted_and_the_sockets_follow() {
+    fn drop_ins_list_all_workers_and_socket_addresses() {
         let files = drop_ins(&config("addr: tcp://0.0.0.0:6100\nworkers: {channel: 3, push: 2}\nmanager: {on: false}\n"));
-        let target = text_of(&files, "wukongim.target.d/50-configuration.conf");
+        let target = file_text(&files, "wukongim.target.d/50-configuration.conf");
         let wants: Vec<&str> = target.lines().filter_map(|l| l.strip_prefix("Wants=")).collect();
         assert_eq!(wants, ["wk-worker-channel@1.service", "wk-worker-channel@2.service", "wk-worker-push@1.service"]);
         assert!(target.contains("SourcePath=/etc/wukongim/wukongim.yaml\n"));
-        let gateway = text_of(&files, "wk-gateway.socket.d/50-configuration.conf");
+        let gateway = file_text(&files, "wk-gateway.socket.d/50-configuration.conf");
         assert!(gateway.contains("[Socket]\nListenStream=\nListenStream=0.0.0.0:6100\nListenStream=0.0.0.0:5200\n"), "{gateway}");
-        let api = text_of(&files, "wk-api.socket.d/50-configuration.conf");
+        let api = file_text(&files, "wk-api.socket.d/50-configuration.conf");
         assert!(api.ends_with("ListenStream=\nListenStream=127.0.0.1:5001\n"), "no manager: {api}");
     }
 
     #[test]
-    fn the_default_configuration_changes_nothing_but_is_watched() {
+    fn default_config_matches_shipped_units() {
         let files = drop_ins(&config(""));
-        assert!(!text_of(&files, "wukongim.target.d/50-configuration.conf").contains("Wants="));
+        assert!(!file_text(&files, "wukongim.target.d/50-configuration.conf").contains("Wants="));
         let sockets =
             [("gateway", include_str!("../../../systemd/wk-gateway.socket")), ("api", include_str!("../../../systemd/wk-api.socket"))];
         for (socket, shipped) in sockets {
-            let made = text_of(&files, &format!("wk-{socket}.socket.d/50-configuration.conf"));
-            let of =
+            let generated = file_text(&files, &format!("wk-{socket}.socket.d/50-configuration.conf"));
+            let listen_lines =
                 |text: &str| text.lines().filter(|l| l.starts_with("ListenStream=") && l.len() > 13).map(str::to_owned).collect::<Vec<_>>();
-            assert_eq!(of(made), of(shipped), "the shipped file and the default of the configuration");
+            assert_eq!(listen_lines(generated), listen_lines(shipped), "the shipped file and the default of the configuration");
         }
     }
 
     #[test]
-    fn a_node_waits_for_the_disks_of_its_folders() {
+    fn units_require_mounts_for_data_folders() {
         let files = drop_ins(&config("dataDir: /srv/im data\nstorage: {raftDir: '/fast/100%\"'}\n"));
         for unit in ["wukongim.service", "wk-cluster.service"] {
-            let text = text_of(&files, &format!("{unit}.d/50-configuration.conf"));
-            let wanted = "[Unit]\nRequiresMountsFor=\"/srv/im data\"\nRequiresMountsFor=\"/fast/100%%\\\"\"\n";
-            assert!(text.ends_with(wanted), "{text}");
+            let text = file_text(&files, &format!("{unit}.d/50-configuration.conf"));
+            let expected = "[Unit]\nRequiresMountsFor=\"/srv/im data\"\nRequiresMountsFor=\"/fast/100%%\\\"\"\n";
+            assert!(text.ends_with(expected), "{text}");
         }
-        assert_eq!(word(Path::new("relative")), None);
+        assert_eq!(quote_path(Path::new("relative")), None);
     }
 
     #[test]
-    fn newer_keys_are_for_newer_versions_only() {
+    fn newer_settings_need_newer_systemd() {
         for (text, version) in [("systemd 252 (252.39-1~deb12u1)\n+PAM", 252), ("systemd 257.7", 257), ("", 0), ("systemd", 0)] {
             assert_eq!(parse_version(text), version);
         }
-        assert_eq!((by_version(252), by_version(0)), (None, None));
-        let (name, text) = by_version(254).unwrap();
+        assert_eq!((version_drop_in(252), version_drop_in(0)), (None, None));
+        let (name, text) = version_drop_in(254).unwrap();
         assert!(name.ends_with("50-254.conf") && text.contains("DelegateSubgroup=supervisor"));
         assert!(!text.contains("Reload"), "a reload by a signal cannot fail");
     }

@@ -1,10 +1,10 @@
 //! Notifications to systemd (`docs/systemd.md` §1), and descriptors that systemd keeps for the supervisor.
 //!
 //! Only the engine sends notifications, so a watchdog ping proves that the engine is running. The control thread requests these pings
-//! ([`pings`]). Without `NOTIFY_SOCKET`, nothing is sent.
+//! ([`run_watchdog_pings`]). Without `NOTIFY_SOCKET`, nothing is sent.
 
 mod messages;
-mod passed;
+mod passed_fds;
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
@@ -17,28 +17,28 @@ use tokio::sync::mpsc;
 use wk_config::Env;
 use wk_rpc::clock::monotonic_us;
 
-use messages::Messages;
-pub use passed::Passed;
+use messages::NotifyState;
+pub use passed_fds::PassedFds;
 
 use crate::engine::{Command, Snapshot};
-use crate::outlet::Outlet;
+use crate::output_queue::OutputQueue;
 
 /// Pings per watchdog interval. Source: sd_watchdog_enabled(3) recommends at least two.
-const PINGS: u32 = 3;
+const PINGS_PER_INTERVAL: u32 = 3;
 /// Maximum number of messages queued for systemd. During a start, the node sends them faster than systemd reads them.
 const MESSAGES_MAX: usize = 1_024;
 
 /// Text, and a descriptor that systemd is to keep.
 type Message = (String, Option<OwnedFd>);
 
-/// Makes the engine send watchdog pings, as often as systemd expects them (`watchdog`). Runs on the control thread, so that neither thread
+/// Makes the engine send watchdog pings, as often as systemd expects them (`watchdog_interval`). Runs on the control thread, so that neither thread
 /// can hang unnoticed. Never returns, and does nothing without a watchdog.
-pub async fn pings(watchdog: Option<Duration>, commands: mpsc::Sender<Command>) {
-    let Some(interval) = watchdog else { return std::future::pending().await };
-    let mut tick = tokio::time::interval(interval / PINGS);
+pub async fn run_watchdog_pings(watchdog_interval: Option<Duration>, commands: mpsc::Sender<Command>) {
+    let Some(interval) = watchdog_interval else { return std::future::pending().await };
+    let mut tick = tokio::time::interval(interval / PINGS_PER_INTERVAL);
     loop {
         tick.tick().await;
-        if commands.try_send(Box::new(|engine| engine.ping())).is_err() {
+        if commands.try_send(Box::new(|engine| engine.ping_watchdog())).is_err() {
             tracing::warn!("engine is blocked, no ping to systemd");
         }
     }
@@ -47,8 +47,8 @@ pub async fn pings(watchdog: Option<Duration>, commands: mpsc::Sender<Command>) 
 /// Connection to systemd.
 #[derive(Debug, Default)]
 pub struct Notifier {
-    out: Option<Outlet<Message>>,
-    messages: Messages,
+    out: Option<OutputQueue<Message>>,
+    state: NotifyState,
 }
 
 impl Notifier {
@@ -58,15 +58,15 @@ impl Notifier {
             let connected = connect(path);
             connected.inspect_err(|err| tracing::warn!(%err, path, "cannot connect to systemd")).ok()
         });
-        let out = socket.map(|socket| Outlet::new("systemd", MESSAGES_MAX, move |message| give(&socket, &message)));
-        Self { out, messages: Messages::default() }
+        let out = socket.map(|socket| OutputQueue::new("systemd", MESSAGES_MAX, move |message| send_message(&socket, &message)));
+        Self { out, state: NotifyState::default() }
     }
 
-    /// Sends the messages that follow from the state of the node: ready, status, a request for more time. `bounded`: the supervisor has set
+    /// Sends the messages that follow from the state of the node: ready, status, a request for more time. `has_deadline`: the supervisor has set
     /// a deadline for the operation in progress.
-    pub(crate) fn turn(&mut self, snapshot: &Snapshot, bounded: bool) {
+    pub(crate) fn update(&mut self, snapshot: &Snapshot, has_deadline: bool) {
         if self.out.is_some() {
-            let messages = self.messages.turn(Instant::now(), snapshot, bounded);
+            let messages = self.state.update(Instant::now(), snapshot, has_deadline);
             messages.into_iter().for_each(|message| self.send(message));
         }
     }
@@ -76,60 +76,60 @@ impl Notifier {
         self.send("WATCHDOG=1\n".to_owned());
     }
 
-    /// Next time at which [`Self::turn`] has something to send without any other change.
-    pub(crate) fn next(&self) -> Option<Instant> {
-        self.messages.next()
+    /// Next time at which [`Self::update`] has something to send without any other change.
+    pub(crate) fn next_due(&self) -> Option<Instant> {
+        self.state.next_due()
     }
 
     /// Reports that a stop has begun.
-    pub(crate) fn stopping(&mut self) {
-        if let Some(message) = self.messages.stopping() {
+    pub(crate) fn notify_stopping(&mut self) {
+        if let Some(message) = self.state.stopping() {
             self.send(message);
         }
     }
 
-    /// Reports that a reload has begun. [`Self::reloaded`] must follow, whatever the result is. Before the first READY, nothing is sent.
-    pub fn reloading(&mut self) {
-        if let Some(message) = self.messages.reloading(monotonic_us()) {
+    /// Reports that a reload has begun. [`Self::notify_reloaded`] must follow, whatever the result is. Before the first READY, nothing is sent.
+    pub fn notify_reloading(&mut self) {
+        if let Some(message) = self.state.reloading(monotonic_us()) {
             self.send(message);
         }
     }
 
     /// Reports that a reload has ended.
-    pub fn reloaded(&mut self) {
-        if let Some(message) = self.messages.reloaded() {
+    pub fn notify_reloaded(&mut self) {
+        if let Some(message) = self.state.reloaded() {
             self.send(message);
         }
     }
 
     /// Asks systemd to keep a copy of a descriptor, which survives this process. The name must not contain `:`.
-    pub fn store(&mut self, name: &str, fd: impl AsFd) {
+    pub fn store_fd(&mut self, name: &str, fd: impl AsFd) {
         let Some(out) = &self.out else { return };
         match fd.as_fd().try_clone_to_owned() {
             // Without FDPOLL=0, systemd drops a pidfd after the process was reaped.
-            Ok(fd) => drop(out.say((format!("FDSTORE=1\nFDPOLL=0\nFDNAME={name}\n"), Some(fd)))),
+            Ok(fd) => drop(out.push((format!("FDSTORE=1\nFDPOLL=0\nFDNAME={name}\n"), Some(fd)))),
             Err(err) => tracing::warn!(%err, name, "descriptor not kept by systemd"),
         }
     }
 
     /// Asks systemd to close its copy.
-    pub fn forget(&mut self, name: &str) {
+    pub fn remove_fd(&mut self, name: &str) {
         self.send(format!("FDSTOREREMOVE=1\nFDNAME={name}\n"));
     }
 
     /// Waits a moment until all messages are sent.
     pub fn flush(&self) {
-        self.out.iter().for_each(Outlet::flush);
+        self.out.iter().for_each(OutputQueue::flush);
     }
 
     fn send(&self, text: String) {
-        if self.out.as_ref().is_some_and(|out| !out.say((text, None))) {
+        if self.out.as_ref().is_some_and(|out| !out.push((text, None))) {
             tracing::warn!("systemd does not read, notification dropped");
         }
     }
 }
 
-fn give(socket: &UnixDatagram, (text, fd): &Message) {
+fn send_message(socket: &UnixDatagram, (text, fd): &Message) {
     let fds: Vec<RawFd> = fd.iter().map(AsRawFd::as_raw_fd).collect();
     let rights = [ControlMessage::ScmRights(&fds)];
     let control = if fds.is_empty() { &[][..] } else { &rights[..] };
@@ -139,18 +139,18 @@ fn give(socket: &UnixDatagram, (text, fd): &Message) {
 }
 
 /// Asks systemd for more time while the engine is not running: before its start or after its end.
-pub fn more_time(env: &Env) {
-    let said = env.get("NOTIFY_SOCKET").map(|path| connect(path)?.send(messages::more_time().as_bytes()));
-    if let Some(Err(err)) = said {
+pub fn extend_timeout(env: &Env) {
+    let result = env.get("NOTIFY_SOCKET").map(|path| connect(path)?.send(messages::extend_timeout_message().as_bytes()));
+    if let Some(Err(err)) = result {
         tracing::warn!(%err, "systemd was not asked for more time");
     }
 }
 
 /// Watchdog interval that systemd expects from this process (`WATCHDOG_USEC`). `None` if it is meant for another process.
-pub fn watchdog(env: &Env) -> Option<Duration> {
-    let ours = env.get("WATCHDOG_PID").is_none_or(|pid| pid == std::process::id().to_string());
+pub fn watchdog_interval(env: &Env) -> Option<Duration> {
+    let is_for_us = env.get("WATCHDOG_PID").is_none_or(|pid| pid == std::process::id().to_string());
     let interval = Duration::from_micros(env.get("WATCHDOG_USEC")?.parse().ok()?);
-    (ours && !interval.is_zero()).then_some(interval)
+    (is_for_us && !interval.is_zero()).then_some(interval)
 }
 
 fn connect(path: &str) -> io::Result<UnixDatagram> {
@@ -168,56 +168,56 @@ mod tests {
     use super::*;
 
     #[test]
-    fn watchdog_is_ours_or_nobodys() {
+    fn watchdog_applies_only_to_own_pid() {
         let env = |pairs: &[(&str, &str)]| Env::from_pairs(pairs.iter().copied());
-        let own = std::process::id().to_string();
-        assert_eq!(watchdog(&env(&[("WATCHDOG_USEC", "3000000"), ("WATCHDOG_PID", &own)])), Some(Duration::from_secs(3)));
-        assert_eq!(watchdog(&env(&[("WATCHDOG_USEC", "3000000"), ("WATCHDOG_PID", "1")])), None);
-        assert_eq!(watchdog(&env(&[("WATCHDOG_USEC", "0")])), None);
-        assert_eq!(watchdog(&env(&[])), None);
+        let own_pid = std::process::id().to_string();
+        assert_eq!(watchdog_interval(&env(&[("WATCHDOG_USEC", "3000000"), ("WATCHDOG_PID", &own_pid)])), Some(Duration::from_secs(3)));
+        assert_eq!(watchdog_interval(&env(&[("WATCHDOG_USEC", "3000000"), ("WATCHDOG_PID", "1")])), None);
+        assert_eq!(watchdog_interval(&env(&[("WATCHDOG_USEC", "0")])), None);
+        assert_eq!(watchdog_interval(&env(&[])), None);
     }
 
     /// Row 34 of the fault catalogue: if the control thread hangs, it requests no pings, and if the engine hangs, it sends none.
     #[tokio::test(start_paused = true)]
-    async fn the_control_thread_has_the_engine_ping() {
-        let (began, (commands, mut asked)) = (tokio::time::Instant::now(), mpsc::channel(8));
-        let four = async {
+    async fn control_thread_requests_engine_pings() {
+        let (started_at, (commands, mut commands_rx)) = (tokio::time::Instant::now(), mpsc::channel(8));
+        let four_pings = async {
             for _ in 0..4 {
-                drop(asked.recv().await.unwrap());
+                drop(commands_rx.recv().await.unwrap());
             }
         };
         tokio::select! {
-            () = pings(Some(Duration::from_secs(3)), commands) => {}
-            () = four => {}
+            () = run_watchdog_pings(Some(Duration::from_secs(3)), commands) => {}
+            () = four_pings => {}
         }
-        assert_eq!(began.elapsed(), Duration::from_secs(3), "three pings per interval");
+        assert_eq!(started_at.elapsed(), Duration::from_secs(3), "three pings per interval");
     }
 
     #[test]
-    fn speaks_to_the_socket_and_hands_descriptors_over() {
+    fn sends_notifications_and_descriptors() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let systemd = UnixDatagram::bind(&path).unwrap();
         systemd.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         let env = Env::from_pairs([("NOTIFY_SOCKET", path.to_str().unwrap())]);
         let mut notifier = Notifier::new(&env);
-        let heard = || {
+        let receive = || {
             let mut buffer = [0; 256];
             let length = systemd.recv(&mut buffer).unwrap();
             String::from_utf8(buffer[..length].to_vec()).unwrap()
         };
-        notifier.messages.turn(Instant::now(), &messages::ready(), false);
-        notifier.reloading();
-        assert!(heard().starts_with("RELOADING=1\nMONOTONIC_USEC="));
-        notifier.reloaded();
-        assert_eq!(heard(), "READY=1\n");
-        notifier.store("p.cluster@0", &systemd);
-        assert_eq!(heard(), "FDSTORE=1\nFDPOLL=0\nFDNAME=p.cluster@0\n");
-        notifier.forget("p.cluster@0");
-        assert_eq!(heard(), "FDSTOREREMOVE=1\nFDNAME=p.cluster@0\n");
-        notifier.stopping();
-        notifier.stopping();
-        notifier.store("l.tcp", &systemd);
-        assert_eq!([heard(), heard()], ["STOPPING=1\n", "FDSTORE=1\nFDPOLL=0\nFDNAME=l.tcp\n"], "once");
+        notifier.state.update(Instant::now(), &messages::ready(), false);
+        notifier.notify_reloading();
+        assert!(receive().starts_with("RELOADING=1\nMONOTONIC_USEC="));
+        notifier.notify_reloaded();
+        assert_eq!(receive(), "READY=1\n");
+        notifier.store_fd("p.cluster@0", &systemd);
+        assert_eq!(receive(), "FDSTORE=1\nFDPOLL=0\nFDNAME=p.cluster@0\n");
+        notifier.remove_fd("p.cluster@0");
+        assert_eq!(receive(), "FDSTOREREMOVE=1\nFDNAME=p.cluster@0\n");
+        notifier.notify_stopping();
+        notifier.notify_stopping();
+        notifier.store_fd("l.tcp", &systemd);
+        assert_eq!([receive(), receive()], ["STOPPING=1\n", "FDSTORE=1\nFDPOLL=0\nFDNAME=l.tcp\n"], "once");
     }
 }

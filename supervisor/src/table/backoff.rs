@@ -1,4 +1,4 @@
-//! Pause before a crashed instance is restarted: by default 0, 0.2, 0.4, 0.8 … 30 s, ±20 %.
+//! Delay before a crashed instance is restarted: by default 0, 0.2, 0.4, 0.8 … 30 s, ±20 %.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use wk_config::BackoffPolicy;
 
-use crate::limits::{CRASH_LOOP_COUNT, CRASH_LOOP_WINDOW};
+use crate::resource_limits::{CRASH_LOOP_COUNT, CRASH_LOOP_WINDOW};
 
 /// Time since the supervisor started, monotonic.
 pub type Time = Duration;
@@ -18,9 +18,9 @@ pub fn delay(policy: &BackoffPolicy, crash: u32) -> Duration {
     Duration::try_from_secs_f64(grown).map_or(policy.cap.0, |delay| delay.min(policy.cap.0))
 }
 
-/// A delay with jitter. `share` is random, -1..=1.
-fn jittered(policy: &BackoffPolicy, delay: Duration, share: f64) -> Duration {
-    delay.mul_f64(1.0 + policy.jitter.0 * share.clamp(-1.0, 1.0))
+/// A delay with jitter. `random` is random, -1..=1.
+fn jittered(policy: &BackoffPolicy, delay: Duration, random: f64) -> Duration {
+    delay.mul_f64(1.0 + policy.jitter.0 * random.clamp(-1.0, 1.0))
 }
 
 /// Crash history of one instance.
@@ -29,12 +29,15 @@ pub struct Backoff {
     crashes: u32,
     /// Crashes since the instance last ran stably. Each crash counts once here, while [`Self::crashes`] counts a heavy one twice.
     #[serde(default)]
-    in_a_row: u32,
+    #[serde(rename = "in_a_row")]
+    consecutive_crashes: u32,
     last_delay: Duration,
-    recent: VecDeque<Time>,
+    #[serde(rename = "recent")]
+    recent_crashes: VecDeque<Time>,
     /// Start of the present crash loop.
     #[serde(default)]
-    looping: Option<Time>,
+    #[serde(rename = "looping")]
+    loop_started_at: Option<Time>,
 }
 
 /// Circumstances of a crash.
@@ -43,30 +46,30 @@ pub struct Crash {
     pub at: Time,
     /// How long the process was Ready. `None`: it never was.
     pub ready_for: Option<Duration>,
-    /// Whether it was a hang or out of memory, which lengthens the pause by one more step.
-    pub heavy: bool,
+    /// Whether it was a hang or out of memory, which lengthens the delay by one more step.
+    pub is_severe: bool,
     /// Random factor for the jitter, -1..=1.
     pub jitter: f64,
 }
 
 impl Backoff {
-    /// Counts a crash and returns the pause before the restart.
+    /// Counts a crash and returns the delay before the restart.
     pub fn on_crash(&mut self, crash: Crash, policy: &BackoffPolicy) -> Duration {
-        if crash.ready_for.is_some_and(|ready| ready >= self.stable(policy)) {
-            self.settle();
+        if crash.ready_for.is_some_and(|ready| ready >= self.stable_period(policy)) {
+            self.reset_counters();
         }
-        self.in_a_row = self.in_a_row.saturating_add(1);
-        self.crashes = self.crashes.saturating_add(1 + u32::from(crash.heavy));
+        self.consecutive_crashes = self.consecutive_crashes.saturating_add(1);
+        self.crashes = self.crashes.saturating_add(1 + u32::from(crash.is_severe));
         if crash.ready_for.is_none() {
             self.crashes = self.crashes.max(2);
         }
-        self.recent.push_back(crash.at);
-        if self.recent.len() > CRASH_LOOP_COUNT {
-            self.recent.pop_front();
+        self.recent_crashes.push_back(crash.at);
+        if self.recent_crashes.len() > CRASH_LOOP_COUNT {
+            self.recent_crashes.pop_front();
         }
-        let near = self.recent.front().is_some_and(|first| crash.at.saturating_sub(*first) < CRASH_LOOP_WINDOW);
-        if near && self.recent.len() == CRASH_LOOP_COUNT {
-            self.looping.get_or_insert(crash.at);
+        let within_window = self.recent_crashes.front().is_some_and(|first| crash.at.saturating_sub(*first) < CRASH_LOOP_WINDOW);
+        if within_window && self.recent_crashes.len() == CRASH_LOOP_COUNT {
+            self.loop_started_at.get_or_insert(crash.at);
         }
         self.last_delay = delay(policy, self.crashes);
         jittered(policy, self.last_delay, crash.jitter)
@@ -78,40 +81,40 @@ impl Backoff {
     }
 
     /// Start of the present crash loop. A loop begins with five crashes within a minute and ends when the instance has been Ready for long
-    /// enough. It does not end just because the pauses between restarts have grown.
-    pub fn crash_loop(&self) -> Option<Time> {
-        self.looping
+    /// enough. It does not end just because the delays between restarts have grown.
+    pub fn crash_loop_since(&self) -> Option<Time> {
+        self.loop_started_at
     }
 
     /// Time at which the crash loop ends, unless the process that became ready at `ready_since` crashes earlier.
     pub fn crash_loop_end(&self, ready_since: Option<Time>, policy: &BackoffPolicy) -> Option<Time> {
-        self.looping.and(ready_since).map(|ready| ready + self.stable(policy))
+        self.loop_started_at.and(ready_since).map(|ready| ready + self.stable_period(policy))
     }
 
     /// Resets the counters after the instance has been Ready for long enough.
-    pub fn settle(&mut self) {
+    pub fn reset_counters(&mut self) {
         self.crashes = 0;
-        self.in_a_row = 0;
-        self.looping = None;
+        self.consecutive_crashes = 0;
+        self.loop_started_at = None;
     }
 
     /// Time in Ready after which earlier crashes no longer count.
-    fn stable(&self, policy: &BackoffPolicy) -> Duration {
+    fn stable_period(&self, policy: &BackoffPolicy) -> Duration {
         policy.reset_after.0.max(self.last_delay * 2)
     }
 
-    /// Number of crashes that determines the next pause.
+    /// Number of crashes that determines the next delay.
     pub fn crashes(&self) -> u32 {
         self.crashes
     }
 
     /// Crashes since the instance last ran stably, or since an operator asked for a start.
-    pub fn in_a_row(&self) -> u32 {
-        self.in_a_row
+    pub fn consecutive_crashes(&self) -> u32 {
+        self.consecutive_crashes
     }
 
     /// Whether the instance has crashed at most once since the counters were reset.
-    pub fn is_first(&self) -> bool {
+    pub fn is_first_crash(&self) -> bool {
         self.crashes <= 1
     }
 }
@@ -127,23 +130,23 @@ mod tests {
     static POLICY: LazyLock<BackoffPolicy> = LazyLock::new(BackoffPolicy::default);
     const BASE: Duration = Duration::from_millis(200);
 
-    fn s(seconds: u64) -> Duration {
+    fn secs(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
     }
 
     fn crash(at: u64, ready_for: Option<u64>) -> Crash {
-        Crash { at: Duration::from_secs(at), ready_for: ready_for.map(Duration::from_secs), heavy: false, jitter: 0.0 }
+        Crash { at: Duration::from_secs(at), ready_for: ready_for.map(Duration::from_secs), is_severe: false, jitter: 0.0 }
     }
 
     #[test]
-    fn follows_the_sequence_and_stays_at_the_cap() {
+    fn delay_doubles_up_to_the_cap() {
         let mut backoff = Backoff::default();
-        let got: Vec<u128> = (0..12).map(|n| backoff.on_crash(crash(n, Some(1)), &POLICY).as_millis()).collect();
-        assert_eq!(got, [0, 200, 400, 800, 1600, 3200, 6400, 12800, 25600, 30000, 30000, 30000]);
+        let delays: Vec<u128> = (0..12).map(|n| backoff.on_crash(crash(n, Some(1)), &POLICY).as_millis()).collect();
+        assert_eq!(delays, [0, 200, 400, 800, 1600, 3200, 6400, 12800, 25600, 30000, 30000, 30000]);
     }
 
     #[test]
-    fn forgets_after_a_stable_time_and_not_before() {
+    fn resets_only_after_stable_period() {
         let mut backoff = Backoff::default();
         for n in 0..4 {
             backoff.on_crash(crash(n, Some(1)), &POLICY);
@@ -153,14 +156,14 @@ mod tests {
     }
 
     #[test]
-    fn death_before_ready_starts_with_a_delay() {
+    fn crash_before_ready_is_delayed() {
         assert_eq!(Backoff::default().on_crash(crash(0, None), &POLICY), BASE);
     }
 
     #[test]
-    fn hang_costs_one_step() {
+    fn hang_adds_one_backoff_step() {
         let mut backoff = Backoff::default();
-        assert_eq!(backoff.on_crash(Crash { heavy: true, ..crash(0, Some(1)) }, &POLICY), BASE);
+        assert_eq!(backoff.on_crash(Crash { is_severe: true, ..crash(0, Some(1)) }, &POLICY), BASE);
     }
 
     #[test]
@@ -168,31 +171,35 @@ mod tests {
         let mut backoff = Backoff::default();
         for n in 0..4 {
             backoff.on_crash(crash(n, Some(1)), &POLICY);
-            assert_eq!(backoff.crash_loop(), None);
+            assert_eq!(backoff.crash_loop_since(), None);
         }
         backoff.on_crash(crash(5, Some(1)), &POLICY);
-        assert_eq!((backoff.crash_loop(), backoff.crash_loop_end(None, &POLICY)), (Some(s(5)), None));
-        // At the longest pause, only two crashes fit into a minute. It is still the same loop.
+        assert_eq!((backoff.crash_loop_since(), backoff.crash_loop_end(None, &POLICY)), (Some(secs(5)), None));
+        // At the longest delay, only two crashes fit into a minute. It is still the same loop.
         for n in 1..10 {
             backoff.on_crash(crash(5 + 30 * n, Some(1)), &POLICY);
         }
-        assert_eq!((backoff.crash_loop(), backoff.crash_loop_end(Some(s(290)), &POLICY)), (Some(s(5)), Some(s(350))));
+        assert_eq!((backoff.crash_loop_since(), backoff.crash_loop_end(Some(secs(290)), &POLICY)), (Some(secs(5)), Some(secs(350))));
         backoff.on_crash(crash(400, Some(61)), &POLICY);
-        assert_eq!((backoff.crash_loop(), backoff.crash_loop_end(Some(s(400)), &POLICY)), (None, None), "it was stable in between");
+        assert_eq!(
+            (backoff.crash_loop_since(), backoff.crash_loop_end(Some(secs(400)), &POLICY)),
+            (None, None),
+            "it was stable in between"
+        );
     }
 
     #[test]
-    fn numbers_that_grow_beyond_all_bounds_end_at_the_cap() {
-        let huge = BackoffPolicy { base: Exact(s(3600)), factor: Exact(100.0), cap: Exact(s(86_400)), ..POLICY.clone() };
-        assert_eq!([1, 2, 3, 4, u32::MAX].map(|n| delay(&huge, n)), [s(0), s(3600), s(86_400), s(86_400), s(86_400)]);
-        let level = BackoffPolicy { factor: Exact(1.0), ..POLICY.clone() };
-        assert_eq!([2, 3, u32::MAX].map(|n| delay(&level, n)), [BASE; 3]);
-        assert_eq!(jittered(&BackoffPolicy { jitter: Exact(1.0), ..POLICY.clone() }, s(86_400), 1.0), s(172_800));
+    fn huge_values_saturate_at_the_cap() {
+        let huge = BackoffPolicy { base: Exact(secs(3600)), factor: Exact(100.0), cap: Exact(secs(86_400)), ..POLICY.clone() };
+        assert_eq!([1, 2, 3, 4, u32::MAX].map(|n| delay(&huge, n)), [secs(0), secs(3600), secs(86_400), secs(86_400), secs(86_400)]);
+        let constant = BackoffPolicy { factor: Exact(1.0), ..POLICY.clone() };
+        assert_eq!([2, 3, u32::MAX].map(|n| delay(&constant, n)), [BASE; 3]);
+        assert_eq!(jittered(&BackoffPolicy { jitter: Exact(1.0), ..POLICY.clone() }, secs(86_400), 1.0), secs(172_800));
     }
 
     #[test]
-    fn jitter_is_a_fifth() {
-        assert_eq!(jittered(&POLICY, s(10), 1.0), Duration::from_secs(12));
-        assert_eq!(jittered(&POLICY, s(10), -9.0), Duration::from_secs(8));
+    fn jitter_is_twenty_percent() {
+        assert_eq!(jittered(&POLICY, secs(10), 1.0), Duration::from_secs(12));
+        assert_eq!(jittered(&POLICY, secs(10), -9.0), Duration::from_secs(8));
     }
 }

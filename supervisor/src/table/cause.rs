@@ -28,8 +28,8 @@ pub enum Exit {
 }
 
 impl Exit {
-    /// Exit code of a daemon that restarts because another node of the cluster has taken over its work. Not a crash.
-    pub const ANEW: Self = Self::Code(wk_types::Exit::Anew as i32);
+    /// Exit code of a daemon that restarts after a failover to another node. Not a crash.
+    pub const FAILOVER_RESTART: Self = Self::Code(wk_types::Exit::Superseded as i32);
 }
 
 /// Reason for a crash or failure, or why the supervisor killed the process.
@@ -58,7 +58,7 @@ pub enum Cause {
 
 impl Cause {
     /// Whether a restart cannot help.
-    pub fn permanent(&self) -> bool {
+    pub fn is_permanent(&self) -> bool {
         match self {
             Self::Exit(Exit::Code(code)) => PERMANENT_CODES.contains(code),
             Self::Spawn { permanent, .. } => *permanent,
@@ -67,9 +67,9 @@ impl Cause {
         }
     }
 
-    /// Whether the next pause is longer by one more step.
-    pub fn heavy(&self) -> bool {
-        // A SIGKILL from outside can have any reason, such as an operator or a test. Only known faults get the longer pause.
+    /// Whether the next delay is longer by one more step.
+    pub fn is_severe(&self) -> bool {
+        // A SIGKILL from outside can have any reason, such as an operator or a test. Only known faults get the longer delay.
         matches!(self, Self::Hang(_) | Self::Exit(Exit::OutOfMemory))
     }
 
@@ -108,7 +108,7 @@ impl fmt::Display for Exit {
             Self::Code(75) => f.write_str("exit 75 (temporary failure)"),
             Self::Code(77) => f.write_str("exit 77 (permission denied)"),
             Self::Code(78) => f.write_str("exit 78 (configuration refused)"),
-            _ if *self == Self::ANEW => f.write_str("begins anew, because other nodes have gone on without it"),
+            _ if *self == Self::FAILOVER_RESTART => f.write_str("begins anew, because other nodes have gone on without it"),
             Self::Code(code) => write!(f, "exit {code}"),
             Self::Signal { signal, core } => {
                 let name = signal_name(*signal);
@@ -127,13 +127,14 @@ fn signal_name(signal: i32) -> String {
 
 /// Signal that the supervisor has sent on request: for `wkctl signal`, the manager or the demo.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sent {
+pub struct SentSignal {
     pub signal: i32,
     /// Who asked for it.
-    pub by: String,
+    #[serde(rename = "by")]
+    pub sender: String,
 }
 
-impl Sent {
+impl SentSignal {
     /// Whether this signal explains the end of its process. A daemon handles TERM and INT, and then exits with a code.
     pub(super) fn explains(&self, exit: Exit) -> bool {
         matches!(self.signal, libc::SIGKILL | libc::SIGTERM | libc::SIGINT | libc::SIGSTOP)
@@ -141,22 +142,22 @@ impl Sent {
     }
 }
 
-impl fmt::Display for Sent {
+impl fmt::Display for SentSignal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "signal {}{} sent by {}", self.signal, signal_name(self.signal), self.by)
+        write!(f, "signal {}{} sent by {}", self.signal, signal_name(self.signal), self.sender)
     }
 }
 
 impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            // The sender of these signals is unknown. For a known one, see `LastEnd::text`.
+            // The sender of these signals is unknown. For a known one, see `LastExit::text`.
             Self::Exit(Exit::Signal { signal: 9, .. }) => f.write_str("signal 9 (KILL, not ours, perhaps out of memory)"),
             Self::Exit(Exit::Signal { signal: 15, .. }) => f.write_str("signal 15 (TERM, not ours)"),
             Self::Exit(exit) => exit.fmt(f),
             Self::Spawn { text, .. } => f.write_str(text),
             Self::StartTimeout => f.write_str("not ready before the start timeout"),
-            Self::Hang(how) => write!(f, "hang: {how}"),
+            Self::Hang(detail) => write!(f, "hang: {detail}"),
             Self::Daemonised => f.write_str("exit 0, and left a process behind: must run in the foreground"),
             Self::Unready => f.write_str("said for too long that it cannot take work (unreadyRestart)"),
             Self::Identity(text) => write!(f, "health socket answered by another process: {text}"),

@@ -7,11 +7,11 @@ use wk_proto::lifecycle::v1::ActivateReply;
 pub use wk_proto::node::v1::State;
 use wk_types::InstanceName;
 
-use super::exchange::Exchange;
-use super::work::Progress;
-use crate::spec::Spec;
+use super::activity::ProgressTracker;
+use super::reexec::ReexecStatus;
+use crate::spec::NodeSpec;
 use crate::table::backoff::{Backoff, Time};
-use crate::table::cause::{Cause, Exit, Sent};
+use crate::table::cause::{Cause, Exit, SentSignal};
 
 /// Rank of a state. The higher it is, the more likely an instance in this state is the root cause of a problem.
 pub fn severity(state: State) -> u8 {
@@ -29,7 +29,7 @@ pub fn severity(state: State) -> u8 {
 
 /// Steps by which the supervisor ends a generation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum EndStep {
+pub enum TerminationStep {
     /// SIGTERM, to drain.
     Term,
     /// SIGABRT, to get a core dump.
@@ -42,37 +42,40 @@ pub enum EndStep {
 
 /// A generation that the supervisor is ending.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ending {
+pub struct Termination {
     /// Reason for ending it. `None`: planned (stop, restart, scale), not a crash.
     pub cause: Option<Cause>,
     /// Last step taken.
-    pub step: EndStep,
+    pub step: TerminationStep,
     /// When the next step is taken.
     pub deadline: Time,
-    pub began: Time,
+    #[serde(rename = "began")]
+    pub started_at: Time,
 }
 
 /// Times of the phases of a generation, by the supervisor's clock.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Times {
+pub struct StartTimes {
     /// When the fork began.
     pub spawn: Time,
     /// Time from fork to the end of exec.
     pub exec: Duration,
     /// When the first health check was answered.
-    pub up: Option<Time>,
+    #[serde(rename = "up")]
+    pub first_response: Option<Time>,
     /// When the requirements were ready and `Activate` was sent.
     pub activate: Option<Time>,
     /// When it first reported SERVING.
     pub ready: Option<Time>,
     /// Whether an earlier process of the same start had crashed.
     #[serde(default)]
-    pub retry: bool,
+    #[serde(rename = "retry")]
+    pub is_retry: bool,
 }
 
 /// The live process of a slot.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Run {
+pub struct LiveProcess {
     /// Process id, which stays valid until the process is reaped.
     pub pid: u32,
     /// Random identity of the process.
@@ -87,56 +90,67 @@ pub struct Run {
     pub probing: bool,
     /// Whether it was stopped from outside (SIGSTOP) when it did not answer.
     #[serde(default)]
-    pub stopped: bool,
+    #[serde(rename = "stopped")]
+    pub stopped_by_signal: bool,
     /// Set while the supervisor ends the process.
-    pub ending: Option<Ending>,
+    #[serde(rename = "ending")]
+    pub termination: Option<Termination>,
     /// Last signal that was sent on request.
     #[serde(default)]
-    pub sent: Option<Sent>,
-    pub times: Times,
+    #[serde(rename = "sent")]
+    pub sent_signal: Option<SentSignal>,
+    pub times: StartTimes,
     /// Whether an earlier supervisor started the process.
     pub adopted: bool,
-    /// Time of the adoption, until the first health answer after it.
-    pub unconfirmed: Option<Time>,
+    /// Time of the adoption, until the first health response after it.
+    #[serde(rename = "unconfirmed")]
+    pub unconfirmed_since: Option<Time>,
     /// Whether processes that it had started were still alive after its end.
-    pub left_behind: bool,
+    #[serde(rename = "left_behind")]
+    pub had_leftovers: bool,
     /// CPU and I/O progress, measured while a start or stop deadline applies.
-    pub progress: Progress,
+    pub progress: ProgressTracker,
     /// Whether the kernel sends it SIGTERM when the supervisor that started it dies.
     #[serde(default)]
-    pub bound: bool,
+    #[serde(rename = "bound")]
+    pub dies_with_parent: bool,
     /// Fingerprint of the configuration that it has read. `None`: not known.
     #[serde(default)]
-    pub reads: Option<u64>,
+    #[serde(rename = "reads")]
+    pub config_fingerprint: Option<u64>,
     /// Time at which it began to report that it cannot take work. Only set if its policy restarts it for that (`unreadyRestart`).
     #[serde(default)]
-    pub unready: Option<Time>,
+    #[serde(rename = "unready")]
+    pub unready_since: Option<Time>,
     /// Time at which it stopped being ready, if it had been ready before.
     #[serde(default)]
-    pub lost: Option<Time>,
+    #[serde(rename = "lost")]
+    pub not_serving_since: Option<Time>,
     /// External condition that the starting daemon waits for, as text. Empty: none. The start has no deadline during this wait.
     #[serde(default)]
-    pub waits: String,
+    #[serde(rename = "waits")]
+    pub wait_reason: String,
     /// Time at which this wait was last reported or ended. The start timeout counts from this time.
     #[serde(default)]
-    pub waited: Option<Time>,
+    #[serde(rename = "waited")]
+    pub wait_updated_at: Option<Time>,
     /// The daemon's reply to `Activate`. Not saved, because the next supervisor asks again.
     #[serde(skip)]
-    pub means: ActivateReply,
-    /// Exchange of the program inside this process.
+    pub capabilities: ActivateReply,
+    /// Reexec inside this process.
     #[serde(skip)]
-    pub exchange: Option<Exchange>,
+    pub reexec: Option<ReexecStatus>,
     /// Highest epoch of the node table that it has acknowledged. Not saved, because the daemon reports it again to the next supervisor.
     #[serde(skip)]
-    pub acked: u64,
+    pub acked_epoch: u64,
 }
 
-impl Run {
+impl LiveProcess {
     /// A process that has just been started.
     #[must_use]
     pub fn new(pid: u32, incarnation: u64, spawn: Time, exec: Duration) -> Self {
-        let times = Times { spawn, exec, ..Times::default() };
-        Self { pid, incarnation, times, progress: Progress::new(spawn), ..Self::default() }
+        let times = StartTimes { spawn, exec, ..StartTimes::default() };
+        Self { pid, incarnation, times, progress: ProgressTracker::new(spawn), ..Self::default() }
     }
 
     /// Prepares a process that is taken over at `now`. State that only the process itself knows is reset, and queried again.
@@ -144,26 +158,26 @@ impl Run {
         self.serving = false;
         self.misses = 0;
         self.probing = false;
-        self.unconfirmed = Some(now);
-        if !std::mem::take(&mut self.waits).is_empty() {
-            self.waited = Some(now);
+        self.unconfirmed_since = Some(now);
+        if !std::mem::take(&mut self.wait_reason).is_empty() {
+            self.wait_updated_at = Some(now);
         }
     }
 
     /// Whether it is activated, serving, and not being ended.
-    pub fn ready(&self) -> bool {
-        self.serving && self.times.activate.is_some() && self.ending.is_none()
+    pub fn is_ready(&self) -> bool {
+        self.serving && self.times.activate.is_some() && self.termination.is_none()
     }
 
     /// Deadline of the start, without the extension that [`Self::start_deadline`] adds.
-    pub(super) fn first_start_deadline(&self, timeout: Duration) -> Option<Time> {
-        if let Some(adopted) = self.unconfirmed {
-            return Some(adopted + timeout);
+    pub(super) fn base_start_deadline(&self, timeout: Duration) -> Option<Time> {
+        if let Some(adopted_at) = self.unconfirmed_since {
+            return Some(adopted_at + timeout);
         }
-        match (self.times.up, self.times.activate, self.times.ready) {
+        match (self.times.first_response, self.times.activate, self.times.ready) {
             (None, _, _) => Some(self.times.spawn + timeout),
-            (Some(up), Some(activate), None) if self.waits.is_empty() => {
-                Some(up.max(activate).max(self.waited.unwrap_or_default()) + timeout)
+            (Some(first_response), Some(activate), None) if self.wait_reason.is_empty() => {
+                Some(first_response.max(activate).max(self.wait_updated_at.unwrap_or_default()) + timeout)
             }
             _ => None,
         }
@@ -172,7 +186,7 @@ impl Run {
 
 /// State of a slot without a process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Rest {
+pub enum InactiveState {
     /// Idle. It is spawned when it is wanted.
     Idle,
     /// `Action::Spawn` was issued and has not been answered yet.
@@ -192,12 +206,13 @@ pub enum Rest {
 
 /// End of a generation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LastEnd {
+pub struct LastExit {
     pub generation: u64,
     pub exit: Exit,
     pub at: Time,
     /// How long it had lived.
-    pub up: Duration,
+    #[serde(rename = "up")]
+    pub uptime: Duration,
     /// Whether the supervisor had ended it.
     #[serde(default)]
     pub planned: bool,
@@ -206,17 +221,18 @@ pub struct LastEnd {
     pub killed: bool,
     /// Signal that was sent on request and led to this end.
     #[serde(default)]
-    pub sent: Option<Sent>,
+    #[serde(rename = "sent")]
+    pub sent_signal: Option<SentSignal>,
 }
 
-impl LastEnd {
+impl LastExit {
     /// Describes how the process ended, and who sent the signal if the supervisor did not decide to send it.
     pub fn text(&self) -> String {
-        match (&self.sent, self.exit) {
-            (Some(sent), Exit::Signal { signal, core }) if signal == sent.signal => {
-                format!("{sent}{}", if core { ", core dumped" } else { "" })
+        match (&self.sent_signal, self.exit) {
+            (Some(sent_signal), Exit::Signal { signal, core }) if signal == sent_signal.signal => {
+                format!("{sent_signal}{}", if core { ", core dumped" } else { "" })
             }
-            (Some(sent), exit) => format!("{exit} after {sent}"),
+            (Some(sent_signal), exit) => format!("{exit} after {sent_signal}"),
             (None, exit) if self.planned => exit.to_string(),
             (None, exit) => Cause::Exit(exit).to_string(),
         }
@@ -230,14 +246,17 @@ pub struct Instance {
     /// Number of the last spawn, from 1. 0: there was none.
     pub generation: u64,
     /// The live process.
-    pub run: Option<Run>,
+    #[serde(rename = "run")]
+    pub process: Option<LiveProcess>,
     /// State while there is no process.
-    pub rest: Rest,
+    #[serde(rename = "rest")]
+    pub inactive_state: InactiveState,
     /// Crash history.
     pub backoff: Backoff,
-    /// Generation that an operator has killed, and the pause before its restart.
+    /// Generation that an operator has killed, and the delay before its restart.
     #[serde(default)]
-    pub killed: Option<(u64, Duration)>,
+    #[serde(rename = "killed")]
+    pub operator_kill: Option<(u64, Duration)>,
     /// Crashes before Ready during the present start operation.
     pub start_crashes: u32,
     /// Crashes since the supervisor started, or since `wkctl reset`.
@@ -245,15 +264,16 @@ pub struct Instance {
     /// Time of the last crash.
     pub last_restart: Option<Time>,
     /// How the last generation ended.
-    pub last_end: Option<LastEnd>,
+    #[serde(rename = "last_end")]
+    pub last_exit: Option<LastExit>,
     /// State that was last reported. Not saved.
-    #[serde(skip, default = "down")]
-    pub seen: State,
+    #[serde(skip, default = "default_state")]
+    pub reported_state: State,
     /// Random identity of the last process. The node table shows it while no process runs.
     pub last_incarnation: u64,
 }
 
-fn down() -> State {
+fn default_state() -> State {
     State::Down
 }
 
@@ -262,56 +282,56 @@ impl Instance {
         Self {
             name,
             generation: 0,
-            run: None,
-            rest: Rest::Idle,
+            process: None,
+            inactive_state: InactiveState::Idle,
             backoff: Backoff::default(),
-            killed: None,
+            operator_kill: None,
             start_crashes: 0,
             restarts: 0,
             last_restart: None,
-            last_end: None,
-            seen: State::Down,
+            last_exit: None,
+            reported_state: State::Down,
             last_incarnation: 0,
         }
     }
 
-    pub fn ready(&self) -> bool {
-        self.run.as_ref().is_some_and(Run::ready)
+    pub fn is_ready(&self) -> bool {
+        self.process.as_ref().is_some_and(LiveProcess::is_ready)
     }
 
     /// When its crash loop ends, if it stays ready.
-    pub(super) fn crash_loop_end(&self, spec: &Spec) -> Option<Time> {
-        self.backoff.crash_loop_end(self.run.as_ref().and_then(|r| r.times.ready), &spec.policy(self.name.daemon).backoff)
+    pub(super) fn crash_loop_end(&self, spec: &NodeSpec) -> Option<Time> {
+        self.backoff.crash_loop_end(self.process.as_ref().and_then(|p| p.times.ready), &spec.policy(self.name.daemon).backoff)
     }
 
     /// Whether a process exists or is being started.
-    pub fn live(&self) -> bool {
-        self.run.is_some() || matches!(self.rest, Rest::Spawning)
+    pub fn is_live(&self) -> bool {
+        self.process.is_some() || matches!(self.inactive_state, InactiveState::Spawning)
     }
 
     /// The cause of the last crash, with the sender of a signal if it is known.
     pub fn cause_text(&self, cause: &Cause) -> String {
-        match &self.last_end {
-            Some(end) if *cause == Cause::Exit(end.exit) => end.text(),
+        match &self.last_exit {
+            Some(last_exit) if *cause == Cause::Exit(last_exit.exit) => last_exit.text(),
             _ => cause.to_string(),
         }
     }
 
     /// The cause, and how the process ended if the supervisor had to end it.
-    pub fn ended_for(&self, cause: &Cause) -> String {
-        let ours = matches!(cause, Cause::Hang(_) | Cause::StartTimeout | Cause::Unready | Cause::Identity(_));
-        match self.last_end.as_ref().filter(|_| ours) {
-            Some(end) => format!("{cause}, ended by {}", end.text()),
+    pub fn termination_text(&self, cause: &Cause) -> String {
+        let by_supervisor = matches!(cause, Cause::Hang(_) | Cause::StartTimeout | Cause::Unready | Cause::Identity(_));
+        match self.last_exit.as_ref().filter(|_| by_supervisor) {
+            Some(last_exit) => format!("{cause}, ended by {}", last_exit.text()),
             None => self.cause_text(cause),
         }
     }
 
-    /// Resets crashes and pauses, because an operator asked for it.
-    pub fn clear(&mut self) {
+    /// Resets crashes and delays, because an operator asked for it.
+    pub fn reset_backoff(&mut self) {
         self.backoff.clear();
         self.start_crashes = 0;
-        if matches!(self.rest, Rest::Backoff { .. } | Rest::Failed(_) | Rest::Exited) {
-            self.rest = Rest::Idle;
+        if matches!(self.inactive_state, InactiveState::Backoff { .. } | InactiveState::Failed(_) | InactiveState::Exited) {
+            self.inactive_state = InactiveState::Idle;
         }
     }
 }
@@ -320,11 +340,11 @@ pub(crate) mod name_text {
     use serde::{Deserialize, Deserializer, Serializer, de::Error};
     use wk_types::InstanceName;
 
-    pub(crate) fn serialize<S: Serializer>(name: &InstanceName, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_str(name)
+    pub(crate) fn serialize<S: Serializer>(name: &InstanceName, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(name)
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<InstanceName, D::Error> {
-        String::deserialize(from)?.parse().map_err(D::Error::custom)
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<InstanceName, D::Error> {
+        String::deserialize(deserializer)?.parse().map_err(D::Error::custom)
     }
 }

@@ -10,7 +10,7 @@ use crate::table::backoff::Time;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Phase {
     Start {
-        required_at: Option<Time>,
+        required_ready_at: Option<Time>,
     },
     /// The start has failed, and collects the failures of the daemons that are still starting.
     Failing {
@@ -31,37 +31,37 @@ pub(super) enum Phase {
 
 /// An instance whose process is being replaced by a new one, the next *generation*.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Turn {
+pub(super) struct Replacement {
     pub(super) name: InstanceName,
     /// Generation that is replaced.
-    pub(super) old: u64,
+    pub(super) old_generation: u64,
 }
 
 /// Progress of a rolling restart (*roll*), or of a restart of single daemons.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Roll {
     pub(super) queue: VecDeque<InstanceName>,
-    pub(super) current: Vec<Turn>,
-    pub(super) taken: u32,
+    pub(super) current: Vec<Replacement>,
+    pub(super) started_count: u32,
     pub(super) done: Vec<InstanceName>,
     pub(super) skipped: Vec<String>,
     /// Number of instances that may be replaced at the same time.
-    pub(super) at_once: usize,
+    pub(super) batch_size: usize,
     /// The roll stops after this many instances. 0: it replaces all.
     pub(super) canary: u32,
     /// Each new generation must be Ready for this long before the next instance is replaced.
     pub(super) min_ready: Duration,
     pub(super) surge: Surge,
     /// Exit code after a failure.
-    pub(super) failure: Exit,
+    pub(super) failure_exit: Exit,
     /// Earliest time at which an instance in `current` will have been Ready for `min_ready`.
     pub(super) deadline: Option<Time>,
 }
 
 impl Roll {
     /// Whether the roll has replaced the number of instances given by `canary`.
-    pub(super) fn paused(&self) -> bool {
-        self.canary > 0 && self.taken >= self.canary
+    pub(super) fn is_canary_done(&self) -> bool {
+        self.canary > 0 && self.started_count >= self.canary
     }
 
     /// Next instance to replace.
@@ -76,11 +76,11 @@ pub(super) struct Surge {
     /// Number of slots to add. 0: none.
     pub(super) count: u16,
     /// Pool that has the added slots now.
-    pub(super) of: Option<Daemon>,
+    pub(super) active_pool: Option<Daemon>,
     /// Added instances that have not been ready for long enough.
-    pub(super) proving: Vec<Turn>,
+    pub(super) unverified: Vec<Replacement>,
     /// Pool from which the added slots are being removed.
-    pub(super) leaving: Option<Daemon>,
+    pub(super) draining_pool: Option<Daemon>,
 }
 
 impl Surge {
@@ -89,11 +89,11 @@ impl Surge {
     }
 
     /// Whether no added slots are left.
-    pub(super) fn is_over(&self) -> bool {
-        self.of.is_none() && self.leaving.is_none()
+    pub(super) fn is_finished(&self) -> bool {
+        self.active_pool.is_none() && self.draining_pool.is_none()
     }
 
     pub(super) fn pool(&self) -> Option<Daemon> {
-        self.of.or(self.leaving)
+        self.active_pool.or(self.draining_pool)
     }
 }

@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use wk_ctl::quiesce::Report;
+use wk_ctl::quiesce::InFlightCounts;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::{Daemon, InstanceName};
 
-use crate::limits::MIN_READY;
-use crate::observe::timing::Timing;
+use crate::observe::timing::StartTiming;
+use crate::resource_limits::MIN_READY_TIME;
 
 /// Kind of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
-pub enum Kind {
+pub enum OpKind {
     /// Start the named instances.
     Start,
     /// Stop the named instances.
@@ -26,7 +26,7 @@ pub enum Kind {
     Scale(Daemon, u16),
 }
 
-impl Kind {
+impl OpKind {
     /// Name of the command.
     pub fn name(self) -> &'static str {
         self.into()
@@ -35,46 +35,46 @@ impl Kind {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
-    pub kind: Kind,
+    pub kind: OpKind,
     /// Names and options. Without names, the request is for the whole node. If an earlier operation has the same idempotency key, the
     /// request joins that operation.
-    pub asked: pb::OpRequest,
+    pub params: pb::OpRequest,
 }
 
 impl Request {
-    pub fn new(kind: Kind, names: Vec<String>) -> Self {
-        Self { kind, asked: pb::OpRequest { names, ..Default::default() } }
+    pub fn new(kind: OpKind, names: Vec<String>) -> Self {
+        Self { kind, params: pb::OpRequest { names, ..Default::default() } }
     }
 
     /// Number of instances of one daemon that a roll replaces at a time. By default it is one, or the number of added slots.
-    pub fn at_once(&self) -> usize {
-        let pb::OpRequest { max_unavailable, surge, .. } = self.asked;
+    pub fn batch_size(&self) -> usize {
+        let pb::OpRequest { max_unavailable, surge, .. } = self.params;
         if max_unavailable > 0 { max_unavailable as usize } else { surge.max(1) as usize }
     }
 
     /// How long a new process must be ready before the next instance is replaced.
     pub fn min_ready(&self) -> Duration {
-        if self.asked.min_ready_ms == 0 { MIN_READY } else { Duration::from_millis(self.asked.min_ready_ms) }
+        if self.params.min_ready_ms == 0 { MIN_READY_TIME } else { Duration::from_millis(self.params.min_ready_ms) }
     }
 
     /// Whether all instances are stopped before any is started again. Otherwise they are restarted one after another.
-    pub fn restarts_together(&self) -> bool {
-        self.kind == Kind::Restart && (self.full() || self.asked.cascade)
+    pub fn is_stop_then_start(&self) -> bool {
+        self.kind == OpKind::Restart && (self.is_whole_node() || self.params.cascade)
     }
 
     /// Daemons that no other operation may change at the same time.
     pub(super) fn locks(&self, targets: &BTreeSet<InstanceName>) -> BTreeSet<Daemon> {
         let scaled = match self.kind {
-            Kind::Scale(daemon, _) => Some(daemon),
+            OpKind::Scale(daemon, _) => Some(daemon),
             _ => None,
         };
-        let all = self.full().then_some(Daemon::ALL).into_iter().flatten();
+        let all = self.is_whole_node().then_some(Daemon::ALL).into_iter().flatten();
         targets.iter().map(|n| n.daemon).chain(scaled).chain(all).collect()
     }
 
     /// Whether the request is about the whole node.
-    pub fn full(&self) -> bool {
-        self.asked.names.is_empty() && !matches!(self.kind, Kind::Scale(..))
+    pub fn is_whole_node(&self) -> bool {
+        self.params.names.is_empty() && !matches!(self.kind, OpKind::Scale(..))
     }
 }
 
@@ -97,7 +97,7 @@ impl Refusal {
 /// How an instance ended during a stop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
-pub enum Outcome {
+pub enum StopOutcome {
     /// It ended with exit code 0 after SIGTERM.
     Clean,
     /// It was killed at its deadline.
@@ -106,7 +106,7 @@ pub enum Outcome {
     Gone,
 }
 
-impl Outcome {
+impl StopOutcome {
     /// Name as shown in the stop table.
     pub fn name(self) -> &'static str {
         self.into()
@@ -115,21 +115,21 @@ impl Outcome {
 
 /// Result of an operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct End {
+pub struct OpResult {
     /// Exit code for `wkctl`.
     pub exit: wk_types::Exit,
     pub message: String,
     /// Times of a start.
-    pub timing: Option<Timing>,
+    pub timing: Option<StartTiming>,
     /// Rows of a stop or rollback, in order.
     pub stops: Vec<pb::StopRow>,
     /// Work in flight at the last count. `None`: it was not counted.
-    pub report: Option<Report>,
+    pub quiesce_report: Option<InFlightCounts>,
     /// Instances that made the operation fail.
     pub failed: Vec<InstanceName>,
 }
 
-impl End {
+impl OpResult {
     /// Exit code for `wkctl`, as a number.
     pub fn code(&self) -> u32 {
         self.exit.code().into()

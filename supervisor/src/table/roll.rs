@@ -6,61 +6,61 @@ use std::time::Duration;
 use wk_types::{Exit, InstanceName};
 
 use super::op::Op;
-use super::phase::{Phase, Roll, Surge, Turn};
-use super::{Instance, Kind, LastEnd, Request, Rest, Table};
+use super::phase::{Phase, Replacement, Roll, Surge};
+use super::{InactiveState, Instance, LastExit, OpKind, ProcessTable, Request};
 use crate::table::backoff::Time;
 
-impl Table {
-    pub(super) fn plan_roll(&self, request: &Request, targets: &BTreeSet<InstanceName>) -> Roll {
-        let (at_once, canary, min_ready, surge, failure) = match request.kind {
-            Kind::Roll => (request.at_once(), request.asked.canary, request.min_ready(), request.asked.surge, Exit::RollStopped),
+impl ProcessTable {
+    pub(super) fn new_roll(&self, request: &Request, targets: &BTreeSet<InstanceName>) -> Roll {
+        let (batch_size, canary, min_ready, surge, failure_exit) = match request.kind {
+            OpKind::Roll => (request.batch_size(), request.params.canary, request.min_ready(), request.params.surge, Exit::RollStopped),
             _ => (1, 0, Duration::ZERO, 0, Exit::Incomplete),
         };
         Roll {
-            queue: self.turn_order(targets, surge).into(),
+            queue: self.replacement_order(targets, surge).into(),
             current: Vec::new(),
-            taken: 0,
+            started_count: 0,
             done: Vec::new(),
             skipped: Vec::new(),
-            at_once,
+            batch_size,
             canary,
             min_ready,
             surge: Surge::new(surge),
-            failure,
+            failure_exit,
             deadline: None,
         }
     }
 
     /// Reason to skip an instance.
-    fn skips(&self, name: InstanceName) -> Option<&'static str> {
-        let instance = self.instances.get(&name).filter(|_| self.wanted(name) && name.slot < self.slots(name.daemon));
+    fn skip_reason(&self, name: InstanceName) -> Option<&'static str> {
+        let instance = self.instances.get(&name).filter(|_| self.is_wanted(name) && name.slot < self.slots(name.daemon));
         let Some(instance) = instance else { return Some("is not wanted any more") };
         if self.held.contains(&name) {
             return Some("is held");
         }
         // A process that is not activated yet is not replaced. Its start continues.
-        instance.run.as_ref().is_some_and(|r| r.times.activate.is_none() && r.ending.is_none()).then_some("was not running yet")
+        instance.process.as_ref().is_some_and(|p| p.times.activate.is_none() && p.termination.is_none()).then_some("was not running yet")
     }
 
     /// Whether the instance is wanted, by the configuration or as an added slot of this roll. False if it only runs until its work has
     /// moved to other slots.
-    fn stays(&self, name: InstanceName) -> bool {
-        self.wanted(name) && name.slot < self.in_use(name.daemon)
+    fn is_retained(&self, name: InstanceName) -> bool {
+        self.is_wanted(name) && name.slot < self.active_slots(name.daemon)
     }
 
-    pub(super) fn progress_roll(&mut self, now: Time, op: &Op, mut roll: Roll) -> bool {
+    pub(super) fn advance_roll(&mut self, now: Time, op: &Op, mut roll: Roll) -> bool {
         let before = roll.clone();
         roll.deadline = None;
-        if let Err((name, text)) = self.judge_all(now, op, &mut roll) {
+        if let Err((name, text)) = self.verify_replacements(now, op, &mut roll) {
             return self.fail_roll(op, &roll, name, &text);
         }
         if let Some((name, text)) = self.surge_failure(&roll) {
             return self.fail_roll(op, &roll, name, &text);
         }
-        self.lift(op, &mut roll);
-        self.take_turns(now, op, &mut roll);
-        if roll.current.is_empty() && roll.surge.is_over() && (roll.queue.is_empty() || roll.paused()) {
-            self.close_op(op.id, Exit::Done, finished(&roll, op.request.kind));
+        self.advance_surge(op, &mut roll);
+        self.begin_replacements(now, op, &mut roll);
+        if roll.current.is_empty() && roll.surge.is_finished() && (roll.queue.is_empty() || roll.is_canary_done()) {
+            self.close_op(op.id, Exit::Success, summary_text(&roll, op.request.kind));
             return true;
         }
         let changed = Roll { deadline: None, ..before } != Roll { deadline: None, ..roll.clone() };
@@ -70,121 +70,133 @@ impl Table {
     }
 
     /// Checks the new processes of this roll, beginning with those in added slots. Returns the first failure with its reason.
-    fn judge_all(&mut self, now: Time, op: &Op, roll: &mut Roll) -> Result<(), (InstanceName, String)> {
-        let added = std::mem::take(&mut roll.surge.proving).into_iter().map(|turn| (turn, true));
-        let turns: Vec<(Turn, bool)> = added.chain(std::mem::take(&mut roll.current).into_iter().map(|turn| (turn, false))).collect();
-        for (turn, added) in turns {
-            let turn = self.instances.get(&turn.name).map_or(turn, |instance| instance.counted(turn));
-            match self.judge(now, turn, roll) {
-                Verdict::Bad(text) => return Err((turn.name, text)),
-                Verdict::Good if added => self.op_text(op.id, Some(turn.name), "proved, takes its share".into()),
-                Verdict::Good => {
-                    self.op_text(op.id, Some(turn.name), format!("proved ({} of {})", roll.done.len() + 1, op.targets.len()));
-                    roll.done.push(turn.name);
+    fn verify_replacements(&mut self, now: Time, op: &Op, roll: &mut Roll) -> Result<(), (InstanceName, String)> {
+        let added = std::mem::take(&mut roll.surge.unverified).into_iter().map(|replacement| (replacement, true));
+        let replacements: Vec<(Replacement, bool)> =
+            added.chain(std::mem::take(&mut roll.current).into_iter().map(|replacement| (replacement, false))).collect();
+        for (replacement, added) in replacements {
+            let replacement = self.instances.get(&replacement.name).map_or(replacement, |instance| instance.adjust_for_reexec(replacement));
+            match self.verify_replacement(now, replacement, roll) {
+                Verdict::Failed(text) => return Err((replacement.name, text)),
+                Verdict::Verified if added => self.emit_op_text(op.id, Some(replacement.name), "proved, takes its share".into()),
+                Verdict::Verified => {
+                    self.emit_op_text(op.id, Some(replacement.name), format!("proved ({} of {})", roll.done.len() + 1, op.targets.len()));
+                    roll.done.push(replacement.name);
                 }
-                Verdict::Away(_) if added => {}
-                Verdict::Away(text) => roll.skipped.push(format!("{} {text}", turn.name)),
-                Verdict::Wait(until) => {
+                Verdict::Skipped(_) if added => {}
+                Verdict::Skipped(text) => roll.skipped.push(format!("{} {text}", replacement.name)),
+                Verdict::Pending(until) => {
                     roll.deadline = roll.deadline.into_iter().chain(until).min();
-                    let kept = if added { &mut roll.surge.proving } else { &mut roll.current };
-                    kept.push(turn);
+                    let pending = if added { &mut roll.surge.unverified } else { &mut roll.current };
+                    pending.push(replacement);
                 }
             }
         }
         Ok(())
     }
 
-    fn take_turns(&mut self, now: Time, op: &Op, roll: &mut Roll) {
+    fn begin_replacements(&mut self, now: Time, op: &Op, roll: &mut Roll) {
         while let Some(next) = roll.queue.front().copied() {
-            let full = roll.current.len() >= roll.at_once;
+            let is_batch_full = roll.current.len() >= roll.batch_size;
             // Instances of different daemons are never replaced at the same time.
-            let other = roll.current.first().is_some_and(|t| t.name.daemon != next.daemon);
-            let room = self.spares(roll, next);
-            if roll.paused() || full || other || !room || self.instances.get(&next).is_some_and(|i| matches!(i.rest, Rest::Spawning)) {
+            let is_other_daemon = roll.current.first().is_some_and(|t| t.name.daemon != next.daemon);
+            let has_capacity = self.can_replace(roll, next);
+            if roll.is_canary_done()
+                || is_batch_full
+                || is_other_daemon
+                || !has_capacity
+                || self.instances.get(&next).is_some_and(|i| matches!(i.inactive_state, InactiveState::Spawning))
+            {
                 break;
             }
             roll.queue.pop_front();
-            if let Some(reason) = self.skips(next) {
-                self.op_text(op.id, Some(next), format!("passed over: it {reason}"));
+            if let Some(reason) = self.skip_reason(next) {
+                self.emit_op_text(op.id, Some(next), format!("passed over: it {reason}"));
                 roll.skipped.push(format!("{next} {reason}"));
                 continue;
             }
             let Some(instance) = self.instances.get_mut(&next) else { continue };
-            instance.clear();
-            roll.current.push(Turn { name: next, old: instance.generation });
-            roll.taken += 1;
-            let missed = roll.surge.count > 0 && self.instances.get(&next).is_some_and(Instance::ready);
+            instance.reset_backoff();
+            roll.current.push(Replacement { name: next, old_generation: instance.generation });
+            roll.started_count += 1;
+            let needs_capacity = roll.surge.count > 0 && self.instances.get(&next).is_some_and(Instance::is_ready);
             self.replace(now, op, next);
-            debug_assert!(!missed || self.ready_slots(next.daemon) >= usize::from(self.slots(next.daemon)), "{next} would be missed");
+            debug_assert!(
+                !needs_capacity || self.ready_slots(next.daemon) >= usize::from(self.slots(next.daemon)),
+                "{next} would be missed"
+            );
         }
     }
 
-    fn judge(&self, now: Time, turn: Turn, roll: &Roll) -> Verdict {
-        let Some(instance) = self.instances.get(&turn.name).filter(|_| self.stays(turn.name)) else {
-            return Verdict::Away("is not wanted any more");
+    fn verify_replacement(&self, now: Time, replacement: Replacement, roll: &Roll) -> Verdict {
+        let Some(instance) = self.instances.get(&replacement.name).filter(|_| self.is_retained(replacement.name)) else {
+            return Verdict::Skipped("is not wanted any more");
         };
-        if self.held.contains(&turn.name) && instance.run.is_none() {
-            return Verdict::Away("is held");
+        if self.held.contains(&replacement.name) && instance.process.is_none() {
+            return Verdict::Skipped("is held");
         }
-        if instance.generation <= turn.old {
-            return instance.not_exchanged().map_or(Verdict::Wait(None), |why| Verdict::Bad(why.to_owned()));
+        if instance.generation <= replacement.old_generation {
+            return instance.reexec_failure().map_or(Verdict::Pending(None), |reason| Verdict::Failed(reason.to_owned()));
         }
         // The new process has died: the instance waits for a restart, or was already restarted.
-        if matches!(instance.rest, Rest::Backoff { .. } | Rest::Failed(_) | Rest::Exited) || instance.generation > turn.old + 1 {
-            return Verdict::Bad(self.failure(turn.name).unwrap_or_else(|| self.last_words(instance)));
+        if matches!(instance.inactive_state, InactiveState::Backoff { .. } | InactiveState::Failed(_) | InactiveState::Exited)
+            || instance.generation > replacement.old_generation + 1
+        {
+            return Verdict::Failed(self.failure_reason(replacement.name).unwrap_or_else(|| self.crash_text(instance)));
         }
-        if let Some(text) = self.failure(turn.name) {
-            return Verdict::Bad(text);
+        if let Some(text) = self.failure_reason(replacement.name) {
+            return Verdict::Failed(text);
         }
         match instance.ready_since().map(|at| at + roll.min_ready) {
-            Some(proved) if proved <= now => Verdict::Good,
-            proved => Verdict::Wait(proved),
+            Some(verified_at) if verified_at <= now => Verdict::Verified,
+            verified_at => Verdict::Pending(verified_at),
         }
     }
 
-    fn last_words(&self, instance: &Instance) -> String {
-        match &instance.rest {
-            Rest::Backoff { cause, .. } => instance.cause_text(cause),
-            _ => instance.last_end.as_ref().map_or_else(|| "it crashed".to_owned(), LastEnd::text),
+    fn crash_text(&self, instance: &Instance) -> String {
+        match &instance.inactive_state {
+            InactiveState::Backoff { cause, .. } => instance.cause_text(cause),
+            _ => instance.last_exit.as_ref().map_or_else(|| "it crashed".to_owned(), LastExit::text),
         }
     }
 
     fn fail_roll(&mut self, op: &Op, roll: &Roll, name: InstanceName, text: &str) -> bool {
         if let Some(op) = self.ops.get_mut(op.id) {
-            op.end.failed = vec![name];
+            op.result.failed = vec![name];
         }
-        let left: Vec<String> = roll.queue.iter().map(ToString::to_string).collect();
-        let rest = if left.is_empty() {
+        let remaining: Vec<String> = roll.queue.iter().map(ToString::to_string).collect();
+        let remainder_text = if remaining.is_empty() {
             "nothing was left to do after it".to_owned()
         } else {
-            let list = left.join(" ");
+            let list = remaining.join(" ");
             // If an added slot failed, leave it out of the suggested command, because the slot is removed anyway.
-            let again = if self.adds(roll, name) { list.clone() } else { format!("{name} {list}") };
-            format!("left as they were: {list}; to go on: wkctl {} {again}{}", op.request.kind.name(), surge_option(roll))
+            let retry_names = if self.is_surge_slot(roll, name) { list.clone() } else { format!("{name} {list}") };
+            format!("left as they were: {list}; to go on: wkctl {} {retry_names}{}", op.request.kind.name(), surge_option(roll))
         };
-        self.close_op(op.id, roll.failure, format!("{name} failed: {text}; {rest}{}", self.surge_rest(roll)));
+        self.close_op(op.id, roll.failure_exit, format!("{name} failed: {text}; {remainder_text}{}", self.surge_cleanup_text(roll)));
         true
     }
 
-    pub(super) fn progress_scale(&mut self, op: &Op) -> bool {
-        let Kind::Scale(daemon, _) = op.request.kind else { return false };
-        let added = op.targets.iter().filter(|n| self.wanted(**n));
-        if let Some((name, text)) = added.clone().find_map(|n| self.failure(*n).map(|f| (*n, f))) {
+    pub(super) fn advance_scale(&mut self, op: &Op) -> bool {
+        let OpKind::Scale(daemon, _) = op.request.kind else { return false };
+        let added = op.targets.iter().filter(|n| self.is_wanted(**n));
+        if let Some((name, text)) = added.clone().find_map(|n| self.failure_reason(*n).map(|f| (*n, f))) {
             if let Some(op) = self.ops.get_mut(op.id) {
-                op.end.failed = vec![name];
+                op.result.failed = vec![name];
             }
             self.close_op(op.id, Exit::Incomplete, format!("{name} failed: {text}"));
             return true;
         }
-        let up = added.clone().all(|n| self.held.contains(n) || self.instances.get(n).is_some_and(Instance::ready));
-        let mut leaving = self.instances.values().filter(|i| i.name.daemon == daemon && !self.in_slots(i.name));
-        let down = leaving.clone().next().is_none();
+        let added_ready = added.clone().all(|n| self.held.contains(n) || self.instances.get(n).is_some_and(Instance::is_ready));
+        let mut removed = self.instances.values().filter(|i| i.name.daemon == daemon && !self.has_slot(i.name));
+        let removed_gone = removed.clone().next().is_none();
         // If the pool is stopped, its buckets move after its next start.
-        let idle = self.instances.values().filter(|i| i.name.daemon == daemon).all(|i| self.stopped.contains(&i.name));
-        if up && (idle || self.share_settled(daemon)) && (down || leaving.all(|i| self.stuck(i.name))) {
+        let is_pool_stopped = self.instances.values().filter(|i| i.name.daemon == daemon).all(|i| self.stopped.contains(&i.name));
+        if added_ready && (is_pool_stopped || self.is_ownership_settled(daemon)) && (removed_gone || removed.all(|i| self.is_stuck(i.name)))
+        {
             let slots = self.slots(daemon);
-            let (exit, text) = if down { (Exit::Done, "") } else { (Exit::Bug, "; one of the old ones cannot be killed") };
-            self.close_op(op.id, exit, wk_ctl::names::pool_size(daemon, slots) + text);
+            let (exit, text) = if removed_gone { (Exit::Success, "") } else { (Exit::Bug, "; one of the old ones cannot be killed") };
+            self.close_op(op.id, exit, wk_ctl::names::pool_size_message(daemon, slots) + text);
             return true;
         }
         false
@@ -193,21 +205,21 @@ impl Table {
 
 /// Result of one replacement.
 enum Verdict {
-    Good,
-    Bad(String),
-    Away(&'static str),
-    Wait(Option<Time>),
+    Verified,
+    Failed(String),
+    Skipped(&'static str),
+    Pending(Option<Time>),
 }
 
-fn finished(roll: &Roll, kind: Kind) -> String {
+fn summary_text(roll: &Roll, kind: OpKind) -> String {
     let skipped = if roll.skipped.is_empty() { String::new() } else { format!("; {}", roll.skipped.join("; ")) };
     let count = roll.done.len();
-    let word = if kind == Kind::Roll { "rolled" } else { "restarted" };
+    let verb = if kind == OpKind::Roll { "rolled" } else { "restarted" };
     if roll.queue.is_empty() {
-        return format!("{word} {count}{skipped}");
+        return format!("{verb} {count}{skipped}");
     }
-    let left: Vec<String> = roll.queue.iter().map(ToString::to_string).collect();
-    format!("canary: rolled {count}{skipped}; to go on: wkctl roll {}{}", left.join(" "), surge_option(roll))
+    let remaining: Vec<String> = roll.queue.iter().map(ToString::to_string).collect();
+    format!("canary: rolled {count}{skipped}; to go on: wkctl roll {}{}", remaining.join(" "), surge_option(roll))
 }
 
 /// The `--surge` option for the command that continues this roll.

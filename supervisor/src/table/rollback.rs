@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use wk_types::{Exit, InstanceName};
 
 use super::phase::Phase;
-use super::{Instance, Kind, Op, Request, Rest, Run, Table};
-use crate::limits::FAILURE_GRACE;
+use super::{InactiveState, Instance, LiveProcess, Op, OpKind, ProcessTable, Request};
+use crate::resource_limits::FAILURE_GRACE;
 use crate::table::backoff::Time;
 
 impl Op {
@@ -22,12 +22,12 @@ impl Op {
     }
 }
 
-impl Table {
+impl ProcessTable {
     /// Targets of a start that a rollback must not stop: those that already run, or that should run on a node that admits clients.
-    pub(super) fn ran_before(&self, request: &Request, targets: &BTreeSet<InstanceName>) -> BTreeSet<InstanceName> {
-        let starts = request.kind == Kind::Start;
-        let ran = |n: &InstanceName| self.wanted(*n) && (self.admitted || (!request.full() && self.live(*n)));
-        targets.iter().filter(|n| starts && ran(n)).copied().collect()
+    pub(super) fn already_running(&self, request: &Request, targets: &BTreeSet<InstanceName>) -> BTreeSet<InstanceName> {
+        let is_starting = request.kind == OpKind::Start;
+        let is_running = |n: &InstanceName| self.is_wanted(*n) && (self.admitted || (!request.is_whole_node() && self.is_live(*n)));
+        targets.iter().filter(|n| is_starting && is_running(n)).copied().collect()
     }
 
     /// Fails a start. Before a rollback, nothing more is spawned or activated, but no process is stopped until the failures are collected.
@@ -38,7 +38,7 @@ impl Table {
         }
         self.collect_failures(op.id);
         if rollback {
-            self.unwant_started(op);
+            self.stop_started(op);
         }
     }
 
@@ -46,7 +46,7 @@ impl Table {
     fn collect_failures(&mut self, id: u64) {
         let Some(op) = self.ops.get(id) else { return };
         let crash = |name: &InstanceName| match self.instances.get(name)? {
-            instance @ Instance { rest: Rest::Backoff { cause, .. }, .. } => Some(instance.cause_text(cause)),
+            instance @ Instance { inactive_state: InactiveState::Backoff { cause, .. }, .. } => Some(instance.cause_text(cause)),
             _ => None,
         };
         let found: Vec<_> = op.targets.iter().filter_map(|n| Some((*n, self.start_failure(op, *n).or_else(|| crash(n))?))).collect();
@@ -56,19 +56,22 @@ impl Table {
     }
 
     /// Whether a target is still starting, and does not wait for another daemon or machine.
-    pub(super) fn awaits_results(&self, op: &Op) -> bool {
-        let starts = |r: &Run| {
-            r.ending.is_none() && r.times.ready.is_none() && r.waits.is_empty() && (r.times.up.is_none() || r.times.activate.is_some())
+    pub(super) fn has_starting_targets(&self, op: &Op) -> bool {
+        let is_starting = |p: &LiveProcess| {
+            p.termination.is_none()
+                && p.times.ready.is_none()
+                && p.wait_reason.is_empty()
+                && (p.times.first_response.is_none() || p.times.activate.is_some())
         };
-        let mut open = op.targets.iter().filter(|n| !op.has_failed(**n)).filter_map(|n| self.instances.get(n));
-        open.any(|i| matches!(i.rest, Rest::Spawning) || i.run.as_ref().is_some_and(starts))
+        let mut pending = op.targets.iter().filter(|n| !op.has_failed(**n)).filter_map(|n| self.instances.get(n));
+        pending.any(|i| matches!(i.inactive_state, InactiveState::Spawning) || i.process.as_ref().is_some_and(is_starting))
     }
 
     /// Ends the collection of failures, and names all of them in the result.
     pub(super) fn report_failures(&mut self, op: &Op, rollback: bool) {
         self.collect_failures(op.id);
         let Some(running) = self.ops.get_mut(op.id) else { return };
-        running.end.failed = running.failures.iter().map(|(name, _)| *name).collect();
+        running.result.failed = running.failures.iter().map(|(name, _)| *name).collect();
         let message = running.failures.iter().map(|(name, cause)| format!("{name} failed: {cause}")).collect::<Vec<_>>().join("; ");
         if rollback {
             self.roll_back(op, Exit::RolledBack, message);
@@ -79,58 +82,59 @@ impl Table {
 
     /// Turns a start into its rollback: the instances that it started are stopped in reverse order.
     pub(super) fn roll_back(&mut self, op: &Op, exit: Exit, message: String) {
-        self.op_text(op.id, None, format!("start failed: {message}; rolling back"));
-        self.unwant_started(op);
+        self.emit_op_text(op.id, None, format!("start failed: {message}; rolling back"));
+        self.stop_started(op);
         if let Some(running) = self.ops.get_mut(op.id) {
-            running.targets.retain(|name| !op.ran.contains(name));
-            (running.phase, running.end.exit, running.end.message) = (Phase::Rollback, exit, message);
+            running.targets.retain(|name| !op.already_running.contains(name));
+            (running.phase, running.result.exit, running.result.message) = (Phase::Rollback, exit, message);
         }
     }
 
-    fn unwant_started(&mut self, op: &Op) {
-        self.stopped.extend(op.targets.difference(&op.ran));
-        self.retract(op.full() && !op.keeps);
+    fn stop_started(&mut self, op: &Op) {
+        self.stopped.extend(op.targets.difference(&op.already_running));
+        self.revoke_admission(op.is_whole_node() && !op.keeps_admitting);
     }
 
     /// Ends the admission of clients. After a stop, the next start admits them again.
-    pub(super) fn retract(&mut self, full: bool) {
-        if full {
+    pub(super) fn revoke_admission(&mut self, is_whole_node: bool) {
+        if is_whole_node {
             self.admitted = false;
-            for run in self.instances.values_mut().filter_map(|i| i.run.as_mut()) {
-                run.admitted = false;
+            for process in self.instances.values_mut().filter_map(|i| i.process.as_mut()) {
+                process.admitted = false;
             }
         }
     }
 
-    /// Marks targets of a start as *late* if they were ready once, but then reported for a whole start timeout that they cannot take work.
+    /// Marks targets of a start as *overdue* if they were ready once, but then reported for a whole start timeout that they cannot take work.
     /// Without this mark the start would wait for them without end. Returns whether any was newly marked.
-    pub(super) fn mark_late(&mut self, now: Time, op: &Op) -> bool {
-        let late: Vec<InstanceName> =
-            op.targets.iter().filter(|n| self.late_at_start(op, **n).is_some_and(|at| at <= now)).copied().collect();
+    pub(super) fn mark_overdue(&mut self, now: Time, op: &Op) -> bool {
+        let overdue: Vec<InstanceName> =
+            op.targets.iter().filter(|n| self.start_overdue_at(op, **n).is_some_and(|at| at <= now)).copied().collect();
         if let Some(op) = self.ops.get_mut(op.id) {
-            op.late.extend(late.iter().copied());
+            op.overdue.extend(overdue.iter().copied());
         }
-        !late.is_empty()
+        !overdue.is_empty()
     }
 
-    /// Time at which the next target of a start becomes late.
-    pub(super) fn next_late(&self, op: &Op) -> Option<Time> {
-        op.targets.iter().filter_map(|n| self.late_at_start(op, *n)).min()
+    /// Time at which the next target of a start becomes overdue.
+    pub(super) fn next_overdue_at(&self, op: &Op) -> Option<Time> {
+        op.targets.iter().filter_map(|n| self.start_overdue_at(op, *n)).min()
     }
 
-    /// Whether the instance is late and still cannot take work.
-    pub(super) fn is_late(&self, op: &Op, name: InstanceName) -> bool {
-        op.late.contains(&name) && self.lost_since(name).is_some()
+    /// Whether the instance is overdue and still cannot take work.
+    pub(super) fn is_overdue(&self, op: &Op, name: InstanceName) -> bool {
+        op.overdue.contains(&name) && self.not_serving_since(name).is_some()
     }
 
-    fn late_at_start(&self, op: &Op, name: InstanceName) -> Option<Time> {
-        let counts = matches!(op.phase, Phase::Start { .. }) && self.wanted(name) && !self.held.contains(&name) && !op.late.contains(&name);
-        let since = self.lost_since(name).filter(|_| counts)?;
-        Some(since.max(op.began) + self.start_timeout(name.daemon))
+    fn start_overdue_at(&self, op: &Op, name: InstanceName) -> Option<Time> {
+        let applies =
+            matches!(op.phase, Phase::Start { .. }) && self.is_wanted(name) && !self.held.contains(&name) && !op.overdue.contains(&name);
+        let since = self.not_serving_since(name).filter(|_| applies)?;
+        Some(since.max(op.started_at) + self.start_timeout(name.daemon))
     }
 
     /// Time since which an instance that was ready reports that it cannot take work.
-    fn lost_since(&self, name: InstanceName) -> Option<Time> {
-        self.instances.get(&name)?.run.as_ref().filter(|r| r.ending.is_none() && r.unconfirmed.is_none())?.lost
+    fn not_serving_since(&self, name: InstanceName) -> Option<Time> {
+        self.instances.get(&name)?.process.as_ref().filter(|p| p.termination.is_none() && p.unconfirmed_since.is_none())?.not_serving_since
     }
 }

@@ -12,21 +12,21 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use wk_config::Env;
 
-use crate::config::{Config, LoadError, Source};
-use crate::files::{removed, replace};
+use crate::config::{Config, ConfigSource, LoadError};
+use crate::config_diff::pinned_values;
+use crate::files::{ignore_not_found, replace_atomically};
 use crate::hash::fnv1a;
-use crate::reload::own;
-use crate::runtime::Runtime;
-use crate::takeover::marker::Census;
+use crate::node_dirs::NodeDirs;
+use crate::takeover::marker::MarkerScan;
 
 /// Name of the saved file in the runtime folder.
-const FILE: &str = wk_ctl::installed::SAVED_CONFIG;
+const FILE_NAME: &str = wk_ctl::installation::SAVED_CONFIG_FILE;
 /// Variables that do not influence the configuration of the node.
-const ASIDE: [&str; 5] = ["WK_BIN_DIR", "WK_FAULT", "WK_LOG", "WK_REEXEC", "WK_INSTANCE"];
+const IGNORED_ENV_VARS: [&str; 5] = ["WK_BIN_DIR", "WK_FAULT", "WK_LOG", "WK_REEXEC", "WK_INSTANCE"];
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct LastConfig {
-    origin: Origin,
+    origin: ConfigOrigin,
     json: String,
     /// Folder to which relative paths in the configuration refer.
     #[serde(default)]
@@ -36,50 +36,50 @@ struct LastConfig {
 impl LastConfig {
     /// Reads the saved file in a runtime folder, if it belongs to this user.
     fn read(dir: &Path) -> Option<Self> {
-        let path = dir.join(FILE);
+        let path = dir.join(FILE_NAME);
         let uid = rustix::process::geteuid().as_raw();
-        let ours = fs::symlink_metadata(&path).is_ok_and(|m| m.is_file() && m.uid() == uid);
-        serde_json::from_str(&fs::read_to_string(path).ok().filter(|_| ours)?).ok()
+        let is_owned = fs::symlink_metadata(&path).is_ok_and(|m| m.is_file() && m.uid() == uid);
+        serde_json::from_str(&fs::read_to_string(path).ok().filter(|_| is_owned)?).ok()
     }
 
     /// Returns `env` with the folder in which the node was started. `None` if that is already the folder of `env`.
-    fn elsewhere(&self, env: &Env) -> Option<Env> {
-        let folder = self.folder.as_ref().filter(|folder| env.folder() != Some(folder))?;
-        Some(env.clone().in_folder(folder))
+    fn env_in_saved_folder(&self, env: &Env) -> Option<Env> {
+        let folder = self.folder.as_ref().filter(|folder| env.working_dir() != Some(folder))?;
+        Some(env.clone().with_working_dir(folder))
     }
 }
 
 /// Source of a configuration. It distinguishes two nodes on one machine.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Origin {
+struct ConfigOrigin {
     paths: [Option<PathBuf>; 3],
     vars: Vec<(String, u64)>,
 }
 
-impl Origin {
-    fn of(source: &Source, env: &Env) -> Self {
+impl ConfigOrigin {
+    fn new(source: &ConfigSource, env: &Env) -> Self {
         let path = |p: &Option<PathBuf>| p.as_ref().map(|p| std::path::absolute(p).unwrap_or_else(|_| p.clone()));
-        let counts = |name: &str| name.starts_with("WK_") && !ASIDE.iter().any(|a| name.starts_with(a));
+        let is_relevant = |name: &str| name.starts_with("WK_") && !IGNORED_ENV_VARS.iter().any(|a| name.starts_with(a));
         let mut vars: Vec<_> =
-            env.iter().filter(|(name, _)| counts(name)).map(|(name, value)| (name.to_owned(), fnv1a(value.as_bytes()))).collect();
+            env.iter().filter(|(name, _)| is_relevant(name)).map(|(name, value)| (name.to_owned(), fnv1a(value.as_bytes()))).collect();
         vars.sort();
         Self { paths: [path(&source.file), path(&source.data), path(&source.runtime)], vars }
     }
 }
 
 /// Saves the present configuration.
-pub fn keep(config: &Config) -> io::Result<()> {
-    let kept = LastConfig {
-        origin: Origin::of(&config.source, &config.env),
+pub fn save(config: &Config) -> io::Result<()> {
+    let saved = LastConfig {
+        origin: ConfigOrigin::new(&config.source, &config.env),
         json: config.json.clone(),
-        folder: config.env.folder().map(Into::into),
+        folder: config.env.working_dir().map(Into::into),
     };
-    replace(&config.runtime_dir.join(FILE), 0o600, &serde_json::to_vec(&kept)?)
+    replace_atomically(&config.runtime_dir.join(FILE_NAME), 0o600, &serde_json::to_vec(&saved)?)
 }
 
 /// Removes the saved configuration, when no daemons are left.
-pub fn forget(dir: &Path) -> io::Result<()> {
-    removed(fs::remove_file(dir.join(FILE)))
+pub fn remove(dir: &Path) -> io::Result<()> {
+    ignore_not_found(fs::remove_file(dir.join(FILE_NAME)))
 }
 
 /// Loads the configuration. If daemons with the same configuration source run without a supervisor, keeps their runtime folder. If the file
@@ -87,32 +87,32 @@ pub fn forget(dir: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// The configuration is refused, and no such daemons are running.
-pub fn load(source: &Source, env: &Env) -> Result<Config, LoadError> {
-    let load = |env: &Env| Config::load(source, env).and_then(Config::with_files);
-    let (read, origin) = (load(env), Origin::of(source, env));
-    if let Ok(config) = &read
-        && Runtime::has_ledger(&config.runtime_dir)
+pub fn load(source: &ConfigSource, env: &Env) -> Result<Config, LoadError> {
+    let load = |env: &Env| Config::load(source, env).and_then(Config::check_files_limit);
+    let (loaded, origin) = (load(env), ConfigOrigin::new(source, env));
+    if let Ok(config) = &loaded
+        && NodeDirs::has_registry(&config.runtime_dir)
     {
-        let kept = LastConfig::read(&config.runtime_dir).filter(|kept| kept.origin == origin);
-        return kept.and_then(|kept| kept.elsewhere(env)).map_or(read, |env| load(&env));
+        let saved = LastConfig::read(&config.runtime_dir).filter(|saved| saved.origin == origin);
+        return saved.and_then(|saved| saved.env_in_saved_folder(env)).map_or(loaded, |env| load(&env));
     }
-    let Some((dir, kept)) = orphaned(&origin) else { return read };
-    let elsewhere = kept.elsewhere(env);
-    let env = elsewhere.as_ref().unwrap_or(env);
-    let read = if elsewhere.is_some() { load(env) } else { read };
-    match read {
+    let Some((dir, saved)) = find_orphaned_node(&origin) else { return loaded };
+    let saved_env = saved.env_in_saved_folder(env);
+    let env = saved_env.as_ref().unwrap_or(env);
+    let loaded = if saved_env.is_some() { load(env) } else { loaded };
+    match loaded {
         Ok(config) if config.runtime_dir == dir => Ok(config),
         // Keep the runtime folder of the running daemons. With another folder, a second node would start beside them.
-        Ok(config) => config.holding(&own(&kept.json)),
-        Err(refused) => Config::held(source, env, &kept.json, &refused),
+        Ok(config) => config.with_pinned_keys(&pinned_values(&saved.json)),
+        Err(error) => Config::from_saved(source, env, &saved.json, &error),
     }
 }
 
 /// Runtime folder and saved configuration of running daemons that have this source and no supervisor.
-fn orphaned(origin: &Origin) -> Option<(PathBuf, LastConfig)> {
-    Census::take().homes().into_iter().find_map(|dir| {
-        let kept = LastConfig::read(dir)?;
-        (kept.origin == *origin && !Runtime::is_held(dir)).then(|| (dir.to_path_buf(), kept))
+fn find_orphaned_node(origin: &ConfigOrigin) -> Option<(PathBuf, LastConfig)> {
+    MarkerScan::scan().runtime_dirs().into_iter().find_map(|dir| {
+        let saved = LastConfig::read(dir)?;
+        (saved.origin == *origin && !NodeDirs::is_locked(dir)).then(|| (dir.to_path_buf(), saved))
     })
 }
 
@@ -121,25 +121,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_nodes_of_one_file_are_told_apart() {
-        let source = |data: &str| Source { file: Some("/etc/x.yaml".into()), data: Some(data.into()), ..Source::default() };
+    fn origin_distinguishes_nodes_sharing_a_file() {
+        let source = |data: &str| ConfigSource { file: Some("/etc/x.yaml".into()), data: Some(data.into()), ..ConfigSource::default() };
         let env = |id: &str| Env::from_pairs([("WK_CLUSTER_NODEID", id), ("WK_LOG", id), ("PATH", id)]);
-        assert_ne!(Origin::of(&source("/a"), &env("1")), Origin::of(&source("/b"), &env("1")));
-        assert_ne!(Origin::of(&source("/a"), &env("1")), Origin::of(&source("/a"), &env("2")));
+        assert_ne!(ConfigOrigin::new(&source("/a"), &env("1")), ConfigOrigin::new(&source("/b"), &env("1")));
+        assert_ne!(ConfigOrigin::new(&source("/a"), &env("1")), ConfigOrigin::new(&source("/a"), &env("2")));
         let other = Env::from_pairs([("WK_CLUSTER_NODEID", "1"), ("WK_LOG", "debug")]);
-        assert_eq!(Origin::of(&source("/a"), &env("1")), Origin::of(&source("/a"), &other));
+        assert_eq!(ConfigOrigin::new(&source("/a"), &env("1")), ConfigOrigin::new(&source("/a"), &other));
     }
 
     #[test]
-    fn the_record_names_the_folder_in_which_the_node_was_started() {
-        let env = Env::default().in_folder("/srv/im");
-        let kept = |folder: Option<&str>| LastConfig {
-            origin: Origin::of(&Source::default(), &env),
+    fn saved_config_keeps_the_working_folder() {
+        let env = Env::default().with_working_dir("/srv/im");
+        let saved = |folder: Option<&str>| LastConfig {
+            origin: ConfigOrigin::new(&ConfigSource::default(), &env),
             json: String::new(),
             folder: folder.map(Into::into),
         };
-        assert_eq!(kept(Some("/home/im")).elsewhere(&env).unwrap().folder(), Some(Path::new("/home/im")));
-        assert!(kept(Some("/srv/im")).elsewhere(&env).is_none() && kept(None).elsewhere(&env).is_none());
+        assert_eq!(saved(Some("/home/im")).env_in_saved_folder(&env).unwrap().working_dir(), Some(Path::new("/home/im")));
+        assert!(saved(Some("/srv/im")).env_in_saved_folder(&env).is_none() && saved(None).env_in_saved_folder(&env).is_none());
         let older: LastConfig = serde_json::from_str(r#"{"origin":{"paths":[null,null,null],"vars":[]},"json":""}"#).unwrap();
         assert_eq!(older.folder, None, "an earlier release did not write it");
     }

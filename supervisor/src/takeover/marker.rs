@@ -41,43 +41,48 @@ impl Marker {
 
 /// A process with the marker of a node.
 #[derive(Debug)]
-pub(crate) struct Seen {
+pub(crate) struct MarkedProcess {
     pub(crate) pid: u32,
     pub(crate) marker: Marker,
     /// Runtime folder of its node.
-    home: PathBuf,
+    runtime_dir: PathBuf,
     /// Whether it is a session leader. If so, it is a daemon and not a process that a daemon has started.
-    pub(crate) leads: bool,
+    pub(crate) is_session_leader: bool,
 }
 
 /// All visible processes of the machine that carry a marker. Reading an environment takes 15 µs, so all callers share one search.
 #[derive(Debug)]
-pub struct Census(Vec<Seen>);
+pub struct MarkerScan(Vec<MarkedProcess>);
 
-impl Census {
+impl MarkerScan {
     /// Searches all processes.
-    pub fn take() -> Self {
-        let seen = |process: procfs::process::Process| {
-            let (marker, home) = whose(&process.environ().ok()?)?;
-            Some(Seen { pid: process.pid().unsigned_abs(), marker, home, leads: process.stat().ok()?.session == process.pid() })
+    pub fn scan() -> Self {
+        let inspect = |process: procfs::process::Process| {
+            let (marker, runtime_dir) = parse_environment(&process.environ().ok()?)?;
+            Some(MarkedProcess {
+                pid: process.pid().unsigned_abs(),
+                marker,
+                runtime_dir,
+                is_session_leader: process.stat().ok()?.session == process.pid(),
+            })
         };
-        Self(proc::all().filter_map(seen).collect())
+        Self(proc::processes().filter_map(inspect).collect())
     }
 
     /// Runtime folders of the nodes to which these processes belong.
-    pub fn homes(&self) -> BTreeSet<&Path> {
-        self.0.iter().map(|s| s.home.as_path()).collect()
+    pub fn runtime_dirs(&self) -> BTreeSet<&Path> {
+        self.0.iter().map(|s| s.runtime_dir.as_path()).collect()
     }
 
     /// Processes of the node whose runtime folder is `dir`. In a container, the same path may be the folder of another node.
-    pub(super) fn of(self, dir: &Path) -> impl Iterator<Item = Seen> {
-        let ours = folder("self", dir);
-        self.0.into_iter().filter(move |s| s.home == dir && folder(&s.pid.to_string(), dir) == ours)
+    pub(super) fn for_node(self, dir: &Path) -> impl Iterator<Item = MarkedProcess> {
+        let own_folder_id = folder_id("self", dir);
+        self.0.into_iter().filter(move |s| s.runtime_dir == dir && folder_id(&s.pid.to_string(), dir) == own_folder_id)
     }
 }
 
 /// Device and inode of a folder, as a process sees it. `None`: the folder does not exist there, or the kernel is too old to tell (before Linux 5.6).
-fn folder(process: &str, path: &Path) -> Option<(u64, u64)> {
+fn folder_id(process: &str, path: &Path) -> Option<(u64, u64)> {
     let root = open(Path::new("/proc").join(process).join("root"), OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?;
     let folder = openat2(root, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::IN_ROOT).ok()?;
     fstat(folder).ok().map(|stat| (stat.st_dev, stat.st_ino))
@@ -86,7 +91,7 @@ fn folder(process: &str, path: &Path) -> Option<(u64, u64)> {
 pub(super) type Environment = HashMap<OsString, OsString>;
 
 /// Marker in an environment, and the runtime folder of the node.
-pub(super) fn whose(vars: &Environment) -> Option<(Marker, PathBuf)> {
+pub(super) fn parse_environment(vars: &Environment) -> Option<(Marker, PathBuf)> {
     let var = |name: &str| vars.get(OsStr::new(name));
     Some((Marker::parse(var("WK_INSTANCE")?.to_str()?)?, var("WK_RUNTIME")?.into()))
 }
@@ -97,14 +102,14 @@ pub(super) fn environment(pid: u32) -> Result<Environment, ProcError> {
 
 /// Kills every process with this marker. Returns their number.
 pub fn kill_marked(identity: &str) -> usize {
-    let marked = |pid: &u32| carries(*pid, identity);
+    let is_marked = |pid: &u32| has_marker(*pid, identity);
     // Open a pidfd, then check the marker again, so that a process that has reused the pid is not killed.
-    let killed = |pid: &u32| proc::handle(*pid).is_some_and(|(_, fd)| marked(pid) && pidfd_send_signal(&fd, Signal::KILL).is_ok());
-    proc::all().map(|process| process.pid().unsigned_abs()).filter(marked).filter(killed).count()
+    let try_kill = |pid: &u32| proc::open_pidfd(*pid).is_some_and(|(_, fd)| is_marked(pid) && pidfd_send_signal(&fd, Signal::KILL).is_ok());
+    proc::processes().map(|process| process.pid().unsigned_abs()).filter(is_marked).filter(try_kill).count()
 }
 
 /// Whether the process has this marker.
-pub fn carries(pid: u32, identity: &str) -> bool {
+pub fn has_marker(pid: u32, identity: &str) -> bool {
     environment(pid).is_ok_and(|vars| vars.get(OsStr::new("WK_INSTANCE")).is_some_and(|marker| marker == identity))
 }
 
@@ -115,9 +120,9 @@ mod tests {
 
     use super::*;
 
-    /// Starts a process with a marker. It prints a line after it has run the commands in `before`.
-    fn marked(program: &str, args: &[&str], before: &str, dir: &Path) -> (Child, String) {
-        let script = format!("{before} echo ready || exit; exec cat");
+    /// Starts a process with a marker. It prints a line after it has run the commands in `setup`.
+    fn spawn_marked(program: &str, args: &[&str], setup: &str, dir: &Path) -> (Child, String) {
+        let script = format!("{setup} echo ready || exit; exec cat");
         let mut command = Command::new(program);
         command.args(args).args(["sh", "-c", &script]).env("WK_INSTANCE", "api@0/1/00000000000000ab").env("WK_RUNTIME", dir);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
@@ -128,14 +133,14 @@ mod tests {
 
     /// Two nodes with the same runtime path, one of them in a container that shares the host's PID namespace.
     #[test]
-    fn a_node_in_another_mount_namespace_is_another_node() {
+    fn process_in_other_mount_namespace_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut ours, _) = marked("env", &[], "", dir.path());
-        let how = if rustix::process::getuid().is_root() { "--mount" } else { "-rm" };
-        let (mut other, ready) = marked("unshare", &[how], "mount -t tmpfs none \"$WK_RUNTIME\" &&", dir.path());
-        let found: Vec<u32> = Census::take().of(dir.path()).map(|seen| seen.pid).collect();
-        let expected = vec![ours.id()];
-        for child in [&mut ours, &mut other] {
+        let (mut local, _) = spawn_marked("env", &[], "", dir.path());
+        let unshare_flag = if rustix::process::getuid().is_root() { "--mount" } else { "-rm" };
+        let (mut other, ready) = spawn_marked("unshare", &[unshare_flag], "mount -t tmpfs none \"$WK_RUNTIME\" &&", dir.path());
+        let found: Vec<u32> = MarkerScan::scan().for_node(dir.path()).map(|process| process.pid).collect();
+        let expected = vec![local.id()];
+        for child in [&mut local, &mut other] {
             child.kill().unwrap();
             child.wait().unwrap();
         }
@@ -144,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_marker_reads_back_and_nothing_else_does() {
+    fn marker_round_trips_and_rejects_malformed_text() {
         let marker = Marker { name: "worker.user@3".parse().unwrap(), generation: 7, incarnation: 0xab };
         assert_eq!(Marker::parse(&marker.identity()), Some(marker));
         for text in ["", "worker.user@3", "worker.user@3/7", "worker.user@3/7/xyz", "x@1/1/1", "api@0/1/1/1"] {

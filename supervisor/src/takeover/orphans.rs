@@ -7,39 +7,39 @@ use crate::engine::proc;
 use crate::takeover::marker;
 
 /// Makes this process the parent of its orphaned descendants.
-pub fn become_parent() -> std::io::Result<()> {
+pub fn become_subreaper() -> std::io::Result<()> {
     nix::sys::prctl::set_child_subreaper(true).map_err(Into::into)
 }
 
-/// Children for which `known` is false. All children belong to the main thread: it starts the daemons, and the kernel gives orphans to the
+/// Children for which `is_known` is false. All children belong to the main thread: it starts the daemons, and the kernel gives orphans to the
 /// first live thread of their new parent.
-pub fn strangers(known: impl Fn(u32) -> bool) -> Vec<u32> {
-    proc::children().into_iter().filter(|pid| !known(*pid)).collect()
+pub fn unknown_children(is_known: impl Fn(u32) -> bool) -> Vec<u32> {
+    proc::children().into_iter().filter(|pid| !is_known(*pid)).collect()
 }
 
-/// Orphans among `strangers` that a daemon with this pid and marker left behind: they are in its session or have its marker. They are
+/// Orphans among `candidates` that a daemon with this pid and marker left behind: they are in its session or have its marker. They are
 /// children that are not reaped yet, so their pids cannot belong to other processes.
-pub fn left_by(leader: u32, identity: &str, strangers: &[u32]) -> Vec<u32> {
-    let left = |pid: &u32| {
+pub fn left_by(leader: u32, identity: &str, candidates: &[u32]) -> Vec<u32> {
+    let is_leftover = |pid: &u32| {
         proc::stat(*pid)
-            .is_some_and(|stat| proc::is_live(&stat) && (stat.session.unsigned_abs() == leader || marker::carries(*pid, identity)))
+            .is_some_and(|stat| proc::is_live(&stat) && (stat.session.unsigned_abs() == leader || marker::has_marker(*pid, identity)))
     };
-    strangers.iter().copied().filter(left).collect()
+    candidates.iter().copied().filter(is_leftover).collect()
 }
 
 /// Sends SIGKILL to each orphan.
 pub fn kill(orphans: &[u32]) {
     for pid in orphans {
-        let sent = proc::handle(*pid).map(|(_, fd)| pidfd_send_signal(&fd, Signal::KILL));
+        let sent = proc::open_pidfd(*pid).map(|(_, fd)| pidfd_send_signal(&fd, Signal::KILL));
         tracing::info!(pid, sent = ?sent, "orphan killed");
     }
 }
 
 /// Reaps dead orphans. The exit status of a watched process is left for its watcher.
-pub fn reap(known: impl Fn(u32) -> bool) -> usize {
-    let dead = |pid: &u32| proc::stat(*pid).is_some_and(|stat| stat.state == 'Z');
-    let reaped = strangers(known).into_iter().filter(dead).filter(|pid| {
-        let done = proc::handle(*pid).map(|(raw, _)| waitid(WaitId::Pid(raw), WaitIdOptions::EXITED | WaitIdOptions::NOHANG));
+pub fn reap(is_known: impl Fn(u32) -> bool) -> usize {
+    let is_zombie = |pid: &u32| proc::stat(*pid).is_some_and(|stat| stat.state == 'Z');
+    let reaped = unknown_children(is_known).into_iter().filter(is_zombie).filter(|pid| {
+        let done = proc::open_pidfd(*pid).map(|(raw, _)| waitid(WaitId::Pid(raw), WaitIdOptions::EXITED | WaitIdOptions::NOHANG));
         tracing::debug!(pid, ?done, "orphan reaped");
         matches!(done, Some(Ok(Some(_))))
     });
@@ -47,6 +47,6 @@ pub fn reap(known: impl Fn(u32) -> bool) -> usize {
 }
 
 /// Whether any orphan is alive.
-pub fn any(known: impl Fn(u32) -> bool) -> bool {
-    strangers(known).into_iter().any(|pid| proc::stat(pid).is_some_and(|stat| proc::is_live(&stat)))
+pub fn any_alive(is_known: impl Fn(u32) -> bool) -> bool {
+    unknown_children(is_known).into_iter().any(|pid| proc::stat(pid).is_some_and(|stat| proc::is_live(&stat)))
 }

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use wk_types::Daemon;
 
 use crate::config::Config;
-use crate::files::removed;
-use crate::limits::SLOTS_MAX;
+use crate::files::ignore_not_found;
+use crate::resource_limits::SLOTS_MAX;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Entry {
@@ -24,7 +24,7 @@ struct Entry {
 #[derive(Debug)]
 pub struct Overrides {
     path: PathBuf,
-    written: BTreeMap<String, Entry>,
+    entries: BTreeMap<String, Entry>,
 }
 
 impl Overrides {
@@ -39,18 +39,18 @@ impl Overrides {
         if let Some(err) = parsed.as_ref().err().filter(|_| !text.is_empty()) {
             tracing::warn!(%err, path = %path.display(), "invalid overrides, using the configuration");
         }
-        Self { path, written: parsed.unwrap_or_default() }
+        Self { path, entries: parsed.unwrap_or_default() }
     }
 
     /// Pool sizes that replace the configured ones.
-    pub fn over(&self, configured: &BTreeMap<Daemon, u16>) -> BTreeMap<Daemon, u16> {
+    pub fn effective(&self, configured: &BTreeMap<Daemon, u16>) -> BTreeMap<Daemon, u16> {
         let valid = |(name, entry): (&String, &Entry)| {
             let daemon = name.parse::<Daemon>().ok()?;
-            let same = configured.get(&daemon) == Some(&entry.configured);
-            let fits = matches!(daemon, Daemon::Worker(_)) && (1..=SLOTS_MAX).contains(&entry.slots);
-            (same && fits).then_some((daemon, entry.slots))
+            let is_unchanged = configured.get(&daemon) == Some(&entry.configured);
+            let is_in_range = matches!(daemon, Daemon::Worker(_)) && (1..=SLOTS_MAX).contains(&entry.slots);
+            (is_unchanged && is_in_range).then_some((daemon, entry.slots))
         };
-        self.written.iter().filter_map(valid).collect()
+        self.entries.iter().filter_map(valid).collect()
     }
 
     /// Writes the file if anything has changed. Removes it if no size is overridden.
@@ -59,27 +59,27 @@ impl Overrides {
             let configured = configured.get(daemon).copied().unwrap_or(1);
             (daemon.name().to_owned(), Entry { slots: *slots, configured })
         };
-        let now: BTreeMap<String, Entry> = slots.iter().map(entry).collect();
-        if now == self.written {
+        let current: BTreeMap<String, Entry> = slots.iter().map(entry).collect();
+        if current == self.entries {
             return Ok(());
         }
-        if now.is_empty() {
-            removed(fs::remove_file(&self.path))?;
+        if current.is_empty() {
+            ignore_not_found(fs::remove_file(&self.path))?;
         } else {
-            replace(&self.path, serde_json::to_string(&now)?.as_bytes())?;
+            replace_durably(&self.path, serde_json::to_string(&current)?.as_bytes())?;
         }
-        self.written = now;
+        self.entries = current;
         Ok(())
     }
 }
 
 /// Replaces the file and syncs it, so that it survives a power failure.
-fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let next = path.with_extension("new");
-    let mut file = File::create(&next)?;
+fn replace_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let temp_path = path.with_extension("new");
+    let mut file = File::create(&temp_path)?;
     file.write_all(bytes)?;
     file.sync_all()?;
-    fs::rename(&next, path)
+    fs::rename(&temp_path, path)
 }
 
 #[cfg(test)]
@@ -88,19 +88,19 @@ mod tests {
     use wk_types::Pool;
 
     #[test]
-    fn survives_in_the_file_until_the_configuration_says_another_number() {
+    fn override_persists_until_configured_size_changes() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("overrides.json");
         let channel = Daemon::Worker(Pool::Channel);
         let (slots, configured) = (BTreeMap::from([(channel, 4)]), BTreeMap::from([(channel, 1)]));
         let open = || Overrides::read(path.clone());
-        assert!(open().over(&configured).is_empty());
+        assert!(open().effective(&configured).is_empty());
         open().save(&slots, &configured).unwrap();
-        assert_eq!(open().over(&configured), slots);
-        assert!(open().over(&BTreeMap::from([(channel, 2)])).is_empty(), "the changed configuration wins");
+        assert_eq!(open().effective(&configured), slots);
+        assert!(open().effective(&BTreeMap::from([(channel, 2)])).is_empty(), "the changed configuration wins");
         for text in ["{", r#"{"api":{"slots":3,"configured":1},"worker.channel":{"slots":9999,"configured":1}}"#] {
             fs::write(&path, text).unwrap();
-            assert!(open().over(&configured).is_empty(), "{text}");
+            assert!(open().effective(&configured).is_empty(), "{text}");
         }
         open().save(&BTreeMap::new(), &configured).unwrap();
         assert!(!path.exists());

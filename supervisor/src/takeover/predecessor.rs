@@ -8,152 +8,175 @@ use wk_types::InstanceName;
 
 use crate::config::Config;
 use crate::engine::listeners::Listeners;
-use crate::runtime::{Runtime, RuntimeError};
-use crate::systemd::notify::{self, Passed};
+use crate::node_dirs::{NodeDirs, NodeDirsError};
+use crate::systemd::notify::{self, PassedFds};
 use crate::table::cause::Exit;
-use crate::table::{Leaving, Table};
-use crate::takeover::adopt::{self, Survey, WatchedProcess};
-use crate::takeover::ledger::{Ledger, Saved};
+use crate::table::{ProcessTable, UnfinishedOp};
+use crate::takeover::adopt::{self, ProcessScan, WatchedProcess};
 use crate::takeover::overrides::Overrides;
-use crate::takeover::stray_processes::Patience;
+use crate::takeover::process_registry::{ProcessRegistry, RegistryState};
+use crate::takeover::stray_processes::WaitPolicy;
 
 /// Initial state of the engine.
 #[derive(Debug)]
-pub struct Predecessor {
+pub struct InitialState {
     /// Desired and actual state.
-    pub table: Table,
+    pub table: ProcessTable,
     /// Zero point of the table's clock.
-    pub zero: Instant,
+    pub clock_origin: Instant,
     /// Last epoch on disk.
     pub epoch: u64,
     /// Public listeners that are already open.
     pub listeners: Listeners,
     /// Processes that were ended because they do not belong to the node, as text.
-    pub ended: Vec<String>,
-    /// Record of the earlier supervisor.
-    pub said: Saved,
-    pub remains: Remains,
+    pub terminated: Vec<String>,
+    /// Process registry of the earlier supervisor.
+    pub saved: RegistryState,
+    pub inherited: InheritedState,
 }
 
 /// Processes and work that an earlier supervisor has left.
 #[derive(Debug, Default)]
-pub struct Remains {
+pub struct InheritedState {
     /// Adopted processes.
     pub children: Vec<WatchedProcess>,
     /// Recorded processes that have ended.
     pub dead: Vec<(InstanceName, Exit)>,
     /// Operation that must be finished.
-    pub leaving: Option<Leaving>,
+    pub unfinished_op: Option<UnfinishedOp>,
     /// Whether the first start is over.
-    pub started: bool,
+    pub first_start_done: bool,
 }
 
-fn new_table(config: &Config, epoch: u64) -> Table {
+fn new_table(config: &Config, epoch: u64) -> ProcessTable {
     let seed = u64::from(std::process::id()) << 32 | u64::from(config.node_id);
-    let mut table = Table::new(config.spec.clone(), config.slots.clone(), epoch, seed);
-    table.preset(&Overrides::open(config).over(&config.slots));
+    let mut table = ProcessTable::new(config.spec.clone(), config.slots.clone(), epoch, seed);
+    table.preset_slots(&Overrides::open(config).effective(&config.slots));
     table
 }
 
 /// Configured pool sizes, by daemon name.
-pub fn configured(config: &Config) -> BTreeMap<String, u16> {
+pub fn configured_slots(config: &Config) -> BTreeMap<String, u16> {
     config.slots.iter().map(|(d, n)| (d.name().to_owned(), *n)).collect()
 }
 
-/// Looks for the node of an earlier supervisor and takes it over. The caller holds the locks, so no other supervisor is alive. `passed`:
-/// descriptors that systemd kept. `exchanged`: this process has only exchanged its program, so its children are unchanged.
+/// Looks for the node of an earlier supervisor and takes it over. The caller holds the locks, so no other supervisor is alive. `passed_fds`:
+/// descriptors that systemd kept. `is_reexec`: this process has only re-executed itself, so its children are unchanged.
 ///
 /// # Errors
 /// The epoch cannot be read, or old sockets cannot be removed.
-pub fn find(config: &Config, runtime: &Runtime, passed: &mut Passed, exchanged: bool) -> Result<Predecessor, RuntimeError> {
-    let saved = Ledger::read(&runtime.ledger());
-    let patience = Patience { hard: config.spec.hard_stops(), working: &|| notify::more_time(&config.env) };
-    let survey = adopt::survey(runtime.dir(), saved.as_ref(), &config.spec, &config.programs, &passed.children(), &patience);
+pub fn find(config: &Config, node_dirs: &NodeDirs, passed_fds: &mut PassedFds, is_reexec: bool) -> Result<InitialState, NodeDirsError> {
+    let saved = ProcessRegistry::read(&node_dirs.registry_path());
+    let wait_policy = WaitPolicy { hard_timeouts: config.spec.hard_stop_timeouts(), on_progress: &|| notify::extend_timeout(&config.env) };
+    let scan = adopt::scan_processes(
+        node_dirs.dir(),
+        saved.as_ref(),
+        &config.spec,
+        &config.programs,
+        &passed_fds.take_child_pidfds(),
+        &wait_policy,
+    );
     let sockets = |f: &WatchedProcess| {
         let (name, generation) = (f.marker.name, f.marker.generation);
-        let links = config.spec.housed(name.daemon).map(move |daemon| config.sockets(InstanceName { daemon, ..name }, generation).1);
-        links.chain([config.sockets(name, generation).0, config.log_socket(name, generation)]).collect::<Vec<_>>()
+        let links = config
+            .spec
+            .daemons_in_process(name.daemon)
+            .map(move |daemon| config.socket_paths(InstanceName { daemon, ..name }, generation).1);
+        links.chain([config.socket_paths(name, generation).0, config.log_socket_path(name, generation)]).collect::<Vec<_>>()
     };
-    runtime.clean(&survey.alive.iter().flat_map(sockets).collect::<Vec<_>>())?;
+    node_dirs.remove_stale_sockets(&scan.alive.iter().flat_map(sockets).collect::<Vec<_>>())?;
     match saved {
-        Some(saved) => resume(config, runtime, passed, saved, survey, exchanged),
-        None => begin(config, runtime, survey),
+        Some(saved) => resume(config, node_dirs, passed_fds, saved, scan, is_reexec),
+        None => start_fresh(config, node_dirs, scan),
     }
 }
 
-/// Handles a start without a usable record. Running processes of this node are found by their marker and adopted. The other instances are started.
-fn begin(config: &Config, runtime: &Runtime, survey: Survey) -> Result<Predecessor, RuntimeError> {
-    let epoch = runtime.next_epoch()?;
+/// Handles a start without a usable registry. Running processes of this node are found by their marker and adopted. The other instances are started.
+fn start_fresh(config: &Config, node_dirs: &NodeDirs, scan: ProcessScan) -> Result<InitialState, NodeDirsError> {
+    let epoch = node_dirs.next_epoch()?;
     let mut table = new_table(config, epoch);
-    for found in &survey.alive {
+    for found in &scan.alive {
         table.adopt_unrecorded(Duration::ZERO, found.marker.name, found.marker.generation, found.pid, found.marker.incarnation);
     }
-    let Survey { alive: children, ended, .. } = survey;
-    let remains = Remains { children, ..Remains::default() };
-    Ok(Predecessor { table, zero: Instant::now(), epoch, listeners: Listeners::default(), ended, said: Saved::default(), remains })
+    let ProcessScan { alive: children, terminated, .. } = scan;
+    let inherited = InheritedState { children, ..InheritedState::default() };
+    Ok(InitialState {
+        table,
+        clock_origin: Instant::now(),
+        epoch,
+        listeners: Listeners::default(),
+        terminated,
+        saved: RegistryState::default(),
+        inherited,
+    })
 }
 
 fn resume(
     config: &Config,
-    runtime: &Runtime,
-    passed: &mut Passed,
-    saved: Saved,
-    survey: Survey,
-    exchanged: bool,
-) -> Result<Predecessor, RuntimeError> {
-    let age = Duration::from_nanos((monotonic_us() * 1000).saturating_sub(saved.node.zero_ns));
-    let (Some(zero), false) = (Instant::now().checked_sub(age), survey.alive.is_empty() && !exchanged) else {
-        return restart(config, runtime, saved, survey);
+    node_dirs: &NodeDirs,
+    passed_fds: &mut PassedFds,
+    saved: RegistryState,
+    scan: ProcessScan,
+    is_reexec: bool,
+) -> Result<InitialState, NodeDirsError> {
+    let age = Duration::from_nanos((monotonic_us() * 1000).saturating_sub(saved.node.clock_origin_ns));
+    let (Some(clock_origin), false) = (Instant::now().checked_sub(age), scan.alive.is_empty() && !is_reexec) else {
+        return restart_from_registry(config, node_dirs, saved, scan);
     };
-    let epoch = runtime.epoch()?;
+    let epoch = node_dirs.epoch()?;
     let mut table = new_table(config, epoch);
-    let (leaving, said) = (saved.node.desired.leaving, saved.clone());
-    table.inherit(saved.node.desired, &saved.node.configured);
+    let (unfinished_op, saved_copy) = (saved.node.desired.unfinished_op, saved.clone());
+    table.restore(saved.node.desired, &saved.node.configured_slots);
     for (name, (instance, _)) in saved.instances {
-        let live = survey.alive.iter().any(|f| f.recorded && f.marker.name == name);
-        table.adopt(age, instance, live, exchanged);
+        let live = scan.alive.iter().any(|f| f.recorded && f.marker.name == name);
+        table.adopt(age, instance, live, is_reexec);
     }
-    for found in survey.alive.iter().filter(|f| !f.recorded) {
+    for found in scan.alive.iter().filter(|f| !f.recorded) {
         table.adopt_unrecorded(age, found.marker.name, found.marker.generation, found.pid, found.marker.incarnation);
     }
-    count_on(&mut table, &said, &survey.alive);
-    let of = |daemon| survey.alive.iter().filter(move |f| f.marker.name.daemon == daemon);
-    let listeners = Listeners::regain(
-        &config.public,
+    restore_generations(&mut table, &saved_copy, &scan.alive);
+    let processes_for = |daemon| scan.alive.iter().filter(move |f| f.marker.name.daemon == daemon);
+    let listeners = Listeners::recover(
+        &config.public_addrs,
         &saved.node.listeners,
-        passed,
-        |daemon, inode| adopt::socket_of(of(daemon), inode),
-        |daemon| of(daemon).next().is_some(),
+        passed_fds,
+        |daemon, inode| adopt::copy_socket(processes_for(daemon), inode),
+        |daemon| processes_for(daemon).next().is_some(),
     );
-    let Survey { alive: children, dead, ended } = survey;
-    let remains = Remains { children, dead, leaving, started: saved.node.started };
-    Ok(Predecessor { table, zero, epoch, listeners, ended, said, remains })
+    let ProcessScan { alive: children, dead, terminated } = scan;
+    let inherited = InheritedState { children, dead, unfinished_op, first_start_done: saved.node.first_start_done };
+    Ok(InitialState { table, clock_origin, epoch, listeners, terminated, saved: saved_copy, inherited })
 }
 
-/// Handles a start with a record but no live process. Starts the instances that should run according to the record.
-fn restart(config: &Config, runtime: &Runtime, saved: Saved, survey: Survey) -> Result<Predecessor, RuntimeError> {
-    let mut predecessor = begin(config, runtime, Survey { ended: survey.ended, ..Survey::default() })?;
+/// Handles a start with a registry but no live process. Starts the instances that should run according to the registry.
+fn restart_from_registry(
+    config: &Config,
+    node_dirs: &NodeDirs,
+    saved: RegistryState,
+    scan: ProcessScan,
+) -> Result<InitialState, NodeDirsError> {
+    let mut initial = start_fresh(config, node_dirs, ProcessScan { terminated: scan.terminated, ..ProcessScan::default() })?;
     let mut desired = saved.node.desired.clone();
     desired.admitted = false;
-    let mut table = new_table(config, predecessor.epoch);
-    table.inherit(desired, &saved.node.configured);
-    count_on(&mut table, &saved, &[]);
-    count_on(&mut predecessor.table, &saved, &[]);
+    let mut table = new_table(config, initial.epoch);
+    table.restore(desired, &saved.node.configured_slots);
+    restore_generations(&mut table, &saved, &[]);
+    restore_generations(&mut initial.table, &saved, &[]);
     // If all instances were stopped, start all of them, because an operator who starts the supervisor wants the node to run.
     if !table.wants_nothing() {
-        predecessor.table = table;
+        initial.table = table;
     }
-    predecessor.said = saved;
-    Ok(predecessor)
+    initial.saved = saved;
+    Ok(initial)
 }
 
 /// Restores the start counters (generation numbers) of instances without a live process, so that no number is used twice. This includes
 /// removed slots, which may be added again later.
-fn count_on(table: &mut Table, said: &Saved, alive: &[WatchedProcess]) {
-    let recorded = said.instances.iter().map(|(name, (instance, _))| (*name, instance.generation));
-    let intended = said.intents.iter().filter_map(|i| Some((i.name.parse().ok()?, i.generation)));
-    let gone = said.node.desired.gone.iter().filter_map(|(name, generation)| Some((name.parse().ok()?, *generation)));
-    for (name, generation) in recorded.chain(intended).chain(gone).filter(|(name, _)| alive.iter().all(|f| f.marker.name != *name)) {
-        table.begun(name, generation);
+fn restore_generations(table: &mut ProcessTable, saved: &RegistryState, alive: &[WatchedProcess]) {
+    let recorded = saved.instances.iter().map(|(name, (instance, _))| (*name, instance.generation));
+    let intended = saved.intents.iter().filter_map(|i| Some((i.name.parse().ok()?, i.generation)));
+    let removed = saved.node.desired.removed_generations.iter().filter_map(|(name, generation)| Some((name.parse().ok()?, *generation)));
+    for (name, generation) in recorded.chain(intended).chain(removed).filter(|(name, _)| alive.iter().all(|f| f.marker.name != *name)) {
+        table.reserve_generation(name, generation);
     }
 }

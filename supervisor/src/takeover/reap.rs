@@ -8,22 +8,22 @@ use std::io;
 use wk_config::Env;
 use wk_types::Exit;
 
-use crate::config::Source;
+use crate::config::ConfigSource;
 use crate::engine::cgroup::{self, Cgroups};
-use crate::runtime::{Runtime, RuntimeError};
+use crate::node_dirs::{NodeDirs, NodeDirsError};
 use crate::service::ServiceError;
 use crate::systemd::notify;
 use crate::takeover::adopt;
 use crate::takeover::last_config;
-use crate::takeover::stray_processes::Patience;
+use crate::takeover::stray_processes::WaitPolicy;
 
 /// Decision about daemons that are still running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     /// End them, because the unit stays down.
-    End,
+    Terminate,
     /// Leave them, because the next supervisor adopts them or another one owns them.
-    Leave,
+    LeaveRunning,
 }
 
 /// Decides by the result that systemd reports for the supervisor. Source: systemd.exec(5), `$SERVICE_RESULT`.
@@ -31,54 +31,57 @@ pub fn verdict(result: &str, status: &str) -> Verdict {
     let code = status.parse::<u8>().unwrap_or(0);
     match result {
         // After all of these, Restart=on-failure starts the supervisor again.
-        "signal" | "core-dump" | "watchdog" | "oom-kill" => Verdict::Leave,
+        "signal" | "core-dump" | "watchdog" | "oom-kill" => Verdict::LeaveRunning,
         // After errors such as an invalid configuration, it is not started again (RestartPreventExitStatus=), so the daemons would stay
         // without a supervisor.
-        "exit-code" if [Exit::Usage, Exit::Denied, Exit::BadConfig].map(Exit::code).contains(&code) => Verdict::End,
+        "exit-code" if [Exit::Usage, Exit::Denied, Exit::BadConfig].map(Exit::code).contains(&code) => Verdict::Terminate,
         // With exit code 75, the daemons belong to the supervisor that holds the lock. After other codes the supervisor is started again.
-        "exit-code" => Verdict::Leave,
+        "exit-code" => Verdict::LeaveRunning,
         // After `success`, `timeout` and all other results, the unit stays down.
-        _ => Verdict::End,
+        _ => Verdict::Terminate,
     }
 }
 
 #[derive(Debug, Default)]
-pub struct Reaped {
-    pub ended: Vec<String>,
+pub struct ReapResult {
+    pub terminated: Vec<String>,
     /// Reason why the next supervisor cannot be started in the delegated group.
-    pub blocked: Option<io::Error>,
+    pub cgroup_error: Option<io::Error>,
 }
 
 /// Prepares the control group for the next supervisor. Then ends leftover daemons if the variables of systemd demand it.
 ///
 /// # Errors
 /// The configuration does not name a node, or its folders cannot be used. It is not an error if another supervisor holds the node.
-pub fn run(source: &Source, env: &Env) -> Result<Reaped, ServiceError> {
+pub fn run(source: &ConfigSource, env: &Env) -> Result<ReapResult, ServiceError> {
     // Do this first and in any case. Otherwise systemd before 254 could not start the next supervisor.
-    let blocked = cgroup::take_back().err();
-    Ok(Reaped { ended: end(source, env)?, blocked })
+    let cgroup_error = cgroup::disable_controllers().err();
+    Ok(ReapResult { terminated: terminate_leftovers(source, env)?, cgroup_error })
 }
 
-fn end(source: &Source, env: &Env) -> Result<Vec<String>, ServiceError> {
+fn terminate_leftovers(source: &ConfigSource, env: &Env) -> Result<Vec<String>, ServiceError> {
     // Without systemd, an operator runs this by hand to end the daemons.
     let result = env.get("SERVICE_RESULT").unwrap_or("success");
-    if verdict(result, env.get("EXIT_STATUS").unwrap_or_default()) == Verdict::Leave {
+    if verdict(result, env.get("EXIT_STATUS").unwrap_or_default()) == Verdict::LeaveRunning {
         return Ok(Vec::new());
     }
     let config = last_config::load(source, env)?;
-    let runtime = match Runtime::open(&config.runtime_dir, &config.data_dir, &config.logs_dir) {
-        Err(RuntimeError::Held { .. }) => return Ok(Vec::new()),
+    let node_dirs = match NodeDirs::open(&config.runtime_dir, &config.data_dir, &config.logs_dir) {
+        Err(NodeDirsError::Locked { .. }) => return Ok(Vec::new()),
         opened => opened?,
     };
-    let mut ended = adopt::end_stray(runtime.dir(), &Patience { hard: config.spec.hard_stops(), working: &|| notify::more_time(env) });
-    for (name, leaf) in Cgroups::left(&config.cgroup) {
-        if leaf.empty().map_err(|source| ServiceError::Io { what: format!("empty the control group of {name}"), source })? {
-            ended.push(format!("the control group of {name}"));
+    let mut terminated = adopt::terminate_strays(
+        node_dirs.dir(),
+        &WaitPolicy { hard_timeouts: config.spec.hard_stop_timeouts(), on_progress: &|| notify::extend_timeout(env) },
+    );
+    for (name, leaf) in Cgroups::existing_leaves(&config.cgroup) {
+        if leaf.kill_and_remove().map_err(|source| ServiceError::Io { context: format!("empty the control group of {name}"), source })? {
+            terminated.push(format!("the control group of {name}"));
         }
     }
-    runtime.clean(&[])?;
-    last_config::forget(runtime.dir()).map_err(|source| ServiceError::Io { what: "remove the kept configuration".into(), source })?;
-    Ok(ended)
+    node_dirs.remove_stale_sockets(&[])?;
+    last_config::remove(node_dirs.dir()).map_err(|source| ServiceError::Io { context: "remove the kept configuration".into(), source })?;
+    Ok(terminated)
 }
 
 #[cfg(test)]
@@ -86,13 +89,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn daemons_are_left_only_to_a_next_supervisor() {
+    fn daemons_survive_only_if_a_supervisor_follows() {
         for (result, status) in [("success", "0"), ("timeout", "KILL"), ("exit-code", "78"), ("start-limit-hit", "")] {
-            assert_eq!(verdict(result, status), Verdict::End, "{result} {status}");
+            assert_eq!(verdict(result, status), Verdict::Terminate, "{result} {status}");
         }
         for (result, status) in [("signal", "KILL"), ("watchdog", "ABRT"), ("core-dump", "SEGV"), ("exit-code", "75"), ("exit-code", "70")]
         {
-            assert_eq!(verdict(result, status), Verdict::Leave, "{result} {status}");
+            assert_eq!(verdict(result, status), Verdict::LeaveRunning, "{result} {status}");
         }
     }
 }

@@ -7,81 +7,87 @@ use std::time::{Duration, Instant};
 use rustix::process::{Signal, pidfd_send_signal};
 use wk_types::Daemon;
 
-use crate::engine::process::{Process, work};
-use crate::limits::{LEFTOVER_DEADLINE, LEFTOVER_DEADLINE_CLUSTER, WORK_EVERY};
-use crate::table::Progress;
-use crate::takeover::marker::{Seen, kill_marked};
+use crate::engine::process::{Process, measure_activity};
+use crate::resource_limits::{ACTIVITY_SAMPLE_INTERVAL, LEFTOVER_DEADLINE, LEFTOVER_DEADLINE_CLUSTER};
+use crate::table::ProgressTracker;
+use crate::takeover::marker::{MarkedProcess, kill_marked};
 
 /// Settings for how long to wait for leftover processes.
 #[expect(missing_debug_implementations, reason = "it holds a closure")]
-pub struct Patience<'a> {
+pub struct WaitPolicy<'a> {
     /// Longest time after SIGTERM for daemons that are not killed while they make progress.
-    pub hard: BTreeMap<Daemon, Duration>,
+    pub hard_timeouts: BTreeMap<Daemon, Duration>,
     /// Called from time to time during such a wait.
-    pub working: &'a dyn Fn(),
+    pub on_progress: &'a dyn Fn(),
 }
 
 /// Ends the workers first and the store last. Processes that are not daemons (a plugin, a helper) are killed at once. Returns the names of
 /// the ended ones as text.
-pub(crate) fn end_all(left: Vec<(Seen, Process)>, patience: &Patience<'_>) -> Vec<String> {
-    let text = left.iter().map(|(s, _)| format!("{} (pid {})", s.marker.name, s.pid)).collect();
-    let (daemons, others): (Vec<_>, Vec<_>) = left.into_iter().partition(|(s, _)| s.leads);
-    for (seen, process) in &others {
-        send(seen, process, Signal::KILL);
+pub(crate) fn terminate_all(strays: Vec<(MarkedProcess, Process)>, wait_policy: &WaitPolicy<'_>) -> Vec<String> {
+    let text = strays.iter().map(|(s, _)| format!("{} (pid {})", s.marker.name, s.pid)).collect();
+    let (daemons, others): (Vec<_>, Vec<_>) = strays.into_iter().partition(|(s, _)| s.is_session_leader);
+    for (stray, process) in &others {
+        send_signal(stray, process, Signal::KILL);
     }
     let (clusters, rest): (Vec<_>, Vec<_>) = daemons.into_iter().partition(|(s, _)| s.marker.name.daemon == Daemon::Cluster);
-    end_within(&rest, LEFTOVER_DEADLINE, patience);
-    end_within(&clusters, LEFTOVER_DEADLINE_CLUSTER, patience);
+    terminate_within(&rest, LEFTOVER_DEADLINE, wait_policy);
+    terminate_within(&clusters, LEFTOVER_DEADLINE_CLUSTER, wait_policy);
     text
 }
 
-fn end_within(left: &[(Seen, Process)], within: Duration, patience: &Patience<'_>) {
-    let began = Instant::now();
-    for (seen, process) in left {
+fn terminate_within(strays: &[(MarkedProcess, Process)], grace: Duration, wait_policy: &WaitPolicy<'_>) {
+    let started_at = Instant::now();
+    for (stray, process) in strays {
         // Send CONT as well, so that a stopped process can react to TERM.
-        send(seen, process, Signal::TERM);
-        send(seen, process, Signal::CONT);
+        send_signal(stray, process, Signal::TERM);
+        send_signal(stray, process, Signal::CONT);
     }
-    for (seen, process) in left {
-        let hard = patience.hard.get(&seen.marker.name.daemon).copied();
-        if !ends(process, began, within, hard, patience.working) {
-            let killed = kill_marked(&seen.marker.identity());
-            tracing::warn!(pid = seen.pid, killed, "leftover killed at its deadline");
-            wait_gone(&process.pidfd(), LEFTOVER_DEADLINE);
+    for (stray, process) in strays {
+        let hard_timeout = wait_policy.hard_timeouts.get(&stray.marker.name.daemon).copied();
+        if !wait_with_progress(process, started_at, grace, hard_timeout, wait_policy.on_progress) {
+            let killed = kill_marked(&stray.marker.identity());
+            tracing::warn!(pid = stray.pid, killed, "leftover killed at its deadline");
+            wait_for_exit(&process.pidfd(), LEFTOVER_DEADLINE);
         }
     }
 }
 
-/// Waits up to `within` for a process to end, or up to `hard` if it makes progress. Returns whether it ended.
-fn ends(process: &Process, began: Instant, within: Duration, hard: Option<Duration>, working: &dyn Fn()) -> bool {
-    let mut progress = Progress::new(Duration::ZERO);
+/// Waits up to `grace` for a process to end, or up to `hard_timeout` if it makes progress. Returns whether it ended.
+fn wait_with_progress(
+    process: &Process,
+    started_at: Instant,
+    grace: Duration,
+    hard_timeout: Option<Duration>,
+    on_progress: &dyn Fn(),
+) -> bool {
+    let mut progress = ProgressTracker::new(Duration::ZERO);
     loop {
-        let age = began.elapsed();
-        let until = if progress.recent(age) { hard.unwrap_or(within).max(within) } else { within };
-        if age >= until {
-            return wait_gone(&process.pidfd(), Duration::ZERO);
+        let age = started_at.elapsed();
+        let limit = if progress.is_active(age) { hard_timeout.unwrap_or(grace).max(grace) } else { grace };
+        if age >= limit {
+            return wait_for_exit(&process.pidfd(), Duration::ZERO);
         }
-        if wait_gone(&process.pidfd(), WORK_EVERY.min(until.saturating_sub(age))) {
+        if wait_for_exit(&process.pidfd(), ACTIVITY_SAMPLE_INTERVAL.min(limit.saturating_sub(age))) {
             return true;
         }
-        if hard.is_some() {
-            progress.look(began.elapsed(), work(process.number()));
-            if progress.recent(began.elapsed()) {
-                working();
+        if hard_timeout.is_some() {
+            progress.record(started_at.elapsed(), measure_activity(process.pid()));
+            if progress.is_active(started_at.elapsed()) {
+                on_progress();
             }
         }
     }
 }
 
-fn send(seen: &Seen, process: &Process, signal: Signal) {
+fn send_signal(stray: &MarkedProcess, process: &Process, signal: Signal) {
     if let Err(err) = pidfd_send_signal(process.pidfd(), signal) {
-        tracing::debug!(pid = seen.pid, %err, "leftover is gone");
+        tracing::debug!(pid = stray.pid, %err, "leftover is gone");
     }
 }
 
-fn wait_gone(pidfd: &impl AsFd, within: Duration) -> bool {
+fn wait_for_exit(pidfd: &impl AsFd, grace: Duration) -> bool {
     use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-    let timeout = PollTimeout::try_from(within).unwrap_or(PollTimeout::MAX);
+    let timeout = PollTimeout::try_from(grace).unwrap_or(PollTimeout::MAX);
     let mut fds = [PollFd::new(pidfd.as_fd(), PollFlags::POLLIN)];
     matches!(poll(&mut fds, timeout), Ok(n) if n > 0)
 }
@@ -96,9 +102,9 @@ mod tests {
     use super::*;
 
     /// A shell that ignores SIGTERM. It is killed at the end of the test, even if the test fails.
-    struct Deaf(Child, Process);
+    struct TermIgnoringShell(Child, Process);
 
-    impl Deaf {
+    impl TermIgnoringShell {
         fn new(script: &str) -> Self {
             let mut command = Command::new("sh");
             command.arg("-c").arg(format!("trap '' TERM; {script}")).stdout(Stdio::null()).process_group(0);
@@ -108,10 +114,10 @@ mod tests {
         }
     }
 
-    impl Drop for Deaf {
+    impl Drop for TermIgnoringShell {
         fn drop(&mut self) {
             if matches!(self.0.try_wait(), Ok(None)) {
-                send_to(self.0.id(), nix::sys::signal::SIGKILL);
+                signal_group(self.0.id(), nix::sys::signal::SIGKILL);
                 drop(self.0.wait());
             }
         }
@@ -119,27 +125,27 @@ mod tests {
 
     /// Catalogue row 23: a process that makes progress is waited for beyond its deadline, and one that hangs is not.
     #[test]
-    fn row_23_a_leftover_that_works_is_not_killed_at_its_deadline() {
-        let (within, hard) = (Duration::from_secs(2), Some(Duration::from_secs(60)));
+    fn row_23_active_leftover_outlives_its_deadline() {
+        let (grace, hard_timeout) = (Duration::from_secs(2), Some(Duration::from_secs(60)));
         // This process reads data. That counts as progress even on a busy machine, where a loop gets too little CPU time.
-        let mut reader = Deaf::new("trap 'exit 0' USR1; while :; do head -c 4M /dev/zero; done");
-        let (began, pid) = (Instant::now(), reader.0.id());
+        let mut reader = TermIgnoringShell::new("trap 'exit 0' USR1; while :; do head -c 4M /dev/zero; done");
+        let (started_at, pid) = (Instant::now(), reader.0.id());
         let finish = || {
-            if began.elapsed() > within * 2 {
-                send_to(pid, nix::sys::signal::SIGUSR1);
+            if started_at.elapsed() > grace * 2 {
+                signal_group(pid, nix::sys::signal::SIGUSR1);
             }
         };
-        assert!(ends(&reader.1, began, within, hard, &finish), "it ended by itself");
-        assert!(began.elapsed() > within, "{:?}", began.elapsed());
+        assert!(wait_with_progress(&reader.1, started_at, grace, hard_timeout, &finish), "it ended by itself");
+        assert!(started_at.elapsed() > grace, "{:?}", started_at.elapsed());
         assert!(reader.0.wait().unwrap().success());
-        for (script, hard) in [("sleep 1000", hard), ("while :; do :; done", None)] {
-            let deaf = Deaf::new(script);
-            assert!(!ends(&deaf.1, Instant::now(), within, hard, &|| {}), "{script}");
+        for (script, hard_timeout) in [("sleep 1000", hard_timeout), ("while :; do :; done", None)] {
+            let shell = TermIgnoringShell::new(script);
+            assert!(!wait_with_progress(&shell.1, Instant::now(), grace, hard_timeout, &|| {}), "{script}");
         }
     }
 
     /// Sends a signal to the whole process group.
-    fn send_to(pid: u32, signal: nix::sys::signal::Signal) {
+    fn signal_group(pid: u32, signal: nix::sys::signal::Signal) {
         nix::sys::signal::killpg(nix::unistd::Pid::from_raw(i32::try_from(pid).unwrap()), signal).unwrap();
     }
 }

@@ -53,125 +53,125 @@ use wk_proto::supervisor::v1::StatusRequest;
 use wk_proto::supervisor::v1::supervisor_client::SupervisorClient;
 
 #[derive(Clone)]
-struct Child {
+struct FaultDaemon {
     instance: String,
     generation: String,
-    folder: PathBuf,
-    words: Arc<Vec<String>>,
+    faults_dir: PathBuf,
+    faults: Arc<Vec<String>>,
     health: HealthReporter,
     activated: Arc<watch::Sender<bool>>,
-    waits: Arc<watch::Sender<String>>,
+    wait_reason: Arc<watch::Sender<String>>,
 }
 
-impl Child {
-    fn has(&self, word: &str) -> bool {
-        self.words.iter().any(|w| w == word)
+impl FaultDaemon {
+    fn has_fault(&self, fault: &str) -> bool {
+        self.faults.iter().any(|entry| entry == fault)
     }
 
-    fn value(&self, key: &str) -> Option<&str> {
-        self.words.iter().find_map(|w| w.strip_prefix(key)?.strip_prefix('='))
+    fn fault_value(&self, key: &str) -> Option<&str> {
+        self.faults.iter().find_map(|entry| entry.strip_prefix(key)?.strip_prefix('='))
     }
 
-    fn ms(&self, key: &str) -> Option<Duration> {
-        self.value(key).map(|v| Duration::from_millis(v.parse().expect("a number of milliseconds")))
+    fn fault_duration(&self, key: &str) -> Option<Duration> {
+        self.fault_value(key).map(|v| Duration::from_millis(v.parse().expect("a number of milliseconds")))
     }
 
-    fn event(&self, what: &str) {
-        let line = format!("{} {} {what}\n", self.instance, self.generation);
-        let file = OpenOptions::new().create(true).append(true).open(self.folder.join("events"));
+    fn record_event(&self, event: &str) {
+        let line = format!("{} {} {event}\n", self.instance, self.generation);
+        let file = OpenOptions::new().create(true).append(true).open(self.faults_dir.join("events"));
         file.and_then(|mut f| f.write_all(line.as_bytes())).expect("the folder of faults can be written");
     }
 
-    fn writes(&self) {
-        for path in self.words.iter().filter_map(|w| w.strip_prefix("writes=")) {
-            let could = fs::write(path, "x");
-            self.event(&format!("writes {path} {}", if could.is_ok() { "done" } else { "refused" }));
+    fn try_writes(&self) {
+        for path in self.faults.iter().filter_map(|entry| entry.strip_prefix("writes=")) {
+            let result = fs::write(path, "x");
+            self.record_event(&format!("writes {path} {}", if result.is_ok() { "done" } else { "refused" }));
         }
     }
 
     /// Takes a lock that is held while this process lives. If another process of the instance holds it, records that two are running at the
     /// same time.
-    fn alone(&self) -> anyhow::Result<fs::File> {
-        let file = fs::File::create(self.folder.join(format!("{}.alone", self.instance)))?;
+    fn lock_instance(&self) -> anyhow::Result<fs::File> {
+        let file = fs::File::create(self.faults_dir.join(format!("{}.alone", self.instance)))?;
         if let Err(fs::TryLockError::WouldBlock) = file.try_lock() {
-            self.event("not alone");
+            self.record_event("not alone");
         }
         Ok(file)
     }
 
-    async fn say(&self, ready: bool) {
+    async fn set_ready(&self, ready: bool) {
         let status = if ready { ServingStatus::Serving } else { ServingStatus::NotServing };
         self.health.set_service_status("wk.ready", status).await;
     }
 
     /// Waits for the activation, then applies the faults that come after it.
-    async fn live(&self) {
+    async fn run_after_activation(&self) {
         let mut activated = self.activated.subscribe();
         activated.wait_for(|a| *a).await.expect("the sender is our own");
-        if let Some(why) = self.value("waits") {
-            self.waits.send_replace(why.replace('_', " "));
-            while words(&self.folder, &self.instance, &self.generation).iter().any(|w| w.starts_with("waits=")) {
+        if let Some(reason) = self.fault_value("waits") {
+            self.wait_reason.send_replace(reason.replace('_', " "));
+            while read_faults(&self.faults_dir, &self.instance, &self.generation).iter().any(|entry| entry.starts_with("waits=")) {
                 // Poll, because nothing signals a change of the file.
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
-            self.waits.send_replace(String::new());
+            self.wait_reason.send_replace(String::new());
         }
-        if !self.has("never-ready") {
-            self.say(true).await;
+        if !self.has_fault("never-ready") {
+            self.set_ready(true).await;
         }
-        if self.has("asks") {
-            self.event(if self.asks().await { "asks answered" } else { "asks refused" });
+        if self.has_fault("asks") {
+            self.record_event(if self.can_call_supervisor().await { "asks answered" } else { "asks refused" });
         }
-        if let Some(after) = self.ms("unready-after") {
+        if let Some(after) = self.fault_duration("unready-after") {
             tokio::time::sleep(after).await;
-            self.say(false).await;
+            self.set_ready(false).await;
         }
-        if let Some(after) = self.ms("crash") {
+        if let Some(after) = self.fault_duration("crash") {
             tokio::time::sleep(after).await;
             std::process::exit(1);
         }
     }
 
-    async fn asks(&self) -> bool {
-        let home = self.folder.parent().expect("the folder of faults is in the runtime folder");
-        let channel = wk_rpc::dial(home.join("control.sock")).await.expect("the supervisor listens");
+    async fn can_call_supervisor(&self) -> bool {
+        let runtime_dir = self.faults_dir.parent().expect("the folder of faults is in the runtime folder");
+        let channel = wk_rpc::dial(runtime_dir.join("control.sock")).await.expect("the supervisor listens");
         match SupervisorClient::new(channel).status(StatusRequest::default()).await {
             Err(status) if status.code() == tonic::Code::PermissionDenied => false,
-            answer => answer.map(|_| true).expect("an answer"),
+            response => response.map(|_| true).expect("an answer"),
         }
     }
 
-    fn start_others(&self) -> anyhow::Result<()> {
+    fn spawn_grandchildren(&self) -> anyhow::Result<()> {
         let start = |program: &str, args: &[&str]| anyhow::Ok(std::process::Command::new(program).args(args).spawn()?.id());
-        if self.has("grandchild") {
-            self.event(&format!("grandchild {}", start("sleep", &["1000"])?));
+        if self.has_fault("grandchild") {
+            self.record_event(&format!("grandchild {}", start("sleep", &["1000"])?));
         }
-        if self.has("grandchild-session") {
-            self.event(&format!("grandchild {}", start("setsid", &["sleep", "1000"])?));
+        if self.has_fault("grandchild-session") {
+            self.record_event(&format!("grandchild {}", start("setsid", &["sleep", "1000"])?));
         }
-        if self.has("grandchild-hidden") {
+        if self.has_fault("grandchild-hidden") {
             let hidden = std::process::Command::new("setsid").args(["sleep", "1000"]).env_clear().spawn()?;
-            self.event(&format!("grandchild {}", hidden.id()));
+            self.record_event(&format!("grandchild {}", hidden.id()));
         }
-        if self.has("orphan") {
+        if self.has_fault("orphan") {
             start("sh", &["-c", "(sleep 0.1; exit 3) & exit 0"])?;
         }
-        if self.has("daemonise") {
-            self.event(&format!("grandchild {}", start("setsid", &["sleep", "1000"])?));
+        if self.has_fault("daemonise") {
+            self.record_event(&format!("grandchild {}", start("setsid", &["sleep", "1000"])?));
             std::process::exit(0);
         }
         Ok(())
     }
 
-    fn burn(&self) {
-        let until = std::time::Instant::now() + self.ms("busy").unwrap_or_default();
+    fn burn_cpu(&self) {
+        let until = std::time::Instant::now() + self.fault_duration("busy").unwrap_or_default();
         while std::time::Instant::now() < until {
             std::hint::spin_loop();
         }
     }
 
-    fn flood(&self) -> anyhow::Result<()> {
-        let Some(mib) = self.value("flood") else { return Ok(()) };
+    fn flood_stderr(&self) -> anyhow::Result<()> {
+        let Some(mib) = self.fault_value("flood") else { return Ok(()) };
         let line = [b'x'; 1023];
         for _ in 0..mib.parse::<u32>()? * 1024 {
             std::io::stderr().write_all(&line)?;
@@ -180,20 +180,20 @@ impl Child {
         Ok(())
     }
 
-    async fn health_closes(&self) {
-        if !self.has("health-closes-on-usr1") {
+    async fn wait_for_health_close(&self) {
+        if !self.has_fault("health-closes-on-usr1") {
             std::future::pending::<()>().await;
         }
         signal(SignalKind::user_defined1()).expect("a handler for SIGUSR1").recv().await;
     }
 
     fn hang_on_usr1(&self) -> anyhow::Result<()> {
-        if self.has("hang-on-usr1") {
+        if self.has_fault("hang-on-usr1") {
             let mut usr1 = signal(SignalKind::user_defined1())?;
-            let child = self.clone();
+            let daemon = self.clone();
             tokio::spawn(async move {
                 usr1.recv().await;
-                child.event("hangs");
+                daemon.record_event("hangs");
                 loop {
                     std::thread::park();
                 }
@@ -203,7 +203,7 @@ impl Child {
     }
 
     fn exit_on_usr1(&self) -> anyhow::Result<()> {
-        if let Some(code) = self.value("exit-on-usr1") {
+        if let Some(code) = self.fault_value("exit-on-usr1") {
             let code: i32 = code.parse()?;
             let mut usr1 = signal(SignalKind::user_defined1())?;
             tokio::spawn(async move {
@@ -215,67 +215,67 @@ impl Child {
         Ok(())
     }
 
-    async fn ended(&self) {
+    async fn wait_for_shutdown(&self) {
         let mut term = signal(SignalKind::terminate()).expect("a handler for SIGTERM");
         while term.recv().await.is_some() {
-            self.event("term");
-            if !self.has("ignore-term") {
+            self.record_event("term");
+            if !self.has_fault("ignore-term") {
                 break;
             }
         }
-        self.say(false).await;
-        tokio::time::sleep(self.ms("drain").unwrap_or_default()).await;
-        while words(&self.folder, &self.instance, &self.generation).iter().any(|w| w == "holds") {
+        self.set_ready(false).await;
+        tokio::time::sleep(self.fault_duration("drain").unwrap_or_default()).await;
+        while read_faults(&self.faults_dir, &self.instance, &self.generation).iter().any(|entry| entry == "holds") {
             // Poll, because nothing signals a change of the file.
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        self.event("end");
+        self.record_event("end");
     }
 }
 
 #[tonic::async_trait]
-impl Lifecycle for Child {
+impl Lifecycle for FaultDaemon {
     async fn activate(&self, _: Request<pb::ActivateRequest>) -> Result<Response<pb::ActivateReply>, Status> {
-        self.event("activate");
+        self.record_event("activate");
         self.activated.send_replace(true);
-        let second_best = |why: &str| pb::ActivateReply { means: "less".into(), means_why: why.into(), ..Default::default() };
-        let reply = self.value("second-best").map(second_best).unwrap_or_default();
-        Ok(Response::new(pb::ActivateReply { hands_over: self.value("reexec").is_some(), ..reply }))
+        let fallback = |reason: &str| pb::ActivateReply { means: "less".into(), means_why: reason.into(), ..Default::default() };
+        let reply = self.fault_value("second-best").map(fallback).unwrap_or_default();
+        Ok(Response::new(pb::ActivateReply { hands_over: self.fault_value("reexec").is_some(), ..reply }))
     }
 
     async fn admit(&self, _: Request<pb::AdmitRequest>) -> Result<Response<pb::AdmitReply>, Status> {
-        self.event("admit");
+        self.record_event("admit");
         Ok(Response::new(pb::AdmitReply {}))
     }
 
     async fn quiesce(&self, _: Request<pb::QuiesceRequest>) -> Result<Response<pb::QuiesceReply>, Status> {
-        self.event("quiesce");
+        self.record_event("quiesce");
         Ok(Response::new(pb::QuiesceReply {}))
     }
 
     async fn reexec(&self, _: Request<pb::ReexecRequest>) -> Result<Response<pb::ReexecReply>, Status> {
-        self.event("reexec");
-        let why = self.value("reexec").ok_or_else(|| Status::unimplemented("of an earlier release"))?;
-        Ok(Response::new(pb::ReexecReply { why: why.replace('_', " "), restart: false }))
+        self.record_event("reexec");
+        let reason = self.fault_value("reexec").ok_or_else(|| Status::unimplemented("of an earlier release"))?;
+        Ok(Response::new(pb::ReexecReply { why: reason.replace('_', " "), restart: false }))
     }
 
     async fn waits(&self, request: Request<pb::WaitsRequest>) -> Result<Response<pb::WaitsReply>, Status> {
-        let mut waits = self.waits.subscribe();
-        let why = waits.wait_for(|why| *why != request.get_ref().known).await.expect("the sender is our own").clone();
-        Ok(Response::new(pb::WaitsReply { why }))
+        let mut wait_reason = self.wait_reason.subscribe();
+        let reason = wait_reason.wait_for(|reason| *reason != request.get_ref().known).await.expect("the sender is our own").clone();
+        Ok(Response::new(pb::WaitsReply { why: reason }))
     }
 
     async fn in_flight(&self, _: Request<pb::InFlightRequest>) -> Result<Response<pb::InFlightReply>, Status> {
-        let unsettled = self.value("unsettled").map_or(0, |v| v.parse().expect("a number"));
+        let unsettled = self.fault_value("unsettled").map_or(0, |v| v.parse().expect("a number"));
         Ok(Response::new(pb::InFlightReply { unsettled, ..Default::default() }))
     }
 }
 
 #[tonic::async_trait]
-impl Admin for Child {
+impl Admin for FaultDaemon {
     async fn metrics(&self, _: Request<pb::MetricsRequest>) -> Result<Response<pb::MetricsReply>, Status> {
         let mut text = "# HELP fault_up Text.\n# TYPE fault_up gauge\nfault_up 1\n".to_owned();
-        if let Some(clients) = self.value("clients") {
+        if let Some(clients) = self.fault_value("clients") {
             text += &format!("app_conn_count_total {clients}\nwk_gateway_send_packets_total {}\n", wk_rpc::clock::monotonic_us());
         }
         Ok(Response::new(pb::MetricsReply { text }))
@@ -299,14 +299,14 @@ impl Admin for Child {
     }
 }
 
-fn words(folder: &std::path::Path, instance: &str, generation: &str) -> Vec<String> {
-    let text = fs::read_to_string(folder.join(instance)).unwrap_or_default();
-    let words: Vec<String> = text.split_whitespace().map(str::to_owned).collect();
-    if words.iter().any(|w| w == "once") && generation != "1" { Vec::new() } else { words }
+fn read_faults(faults_dir: &std::path::Path, instance: &str, generation: &str) -> Vec<String> {
+    let text = fs::read_to_string(faults_dir.join(instance)).unwrap_or_default();
+    let faults: Vec<String> = text.split_whitespace().map(str::to_owned).collect();
+    if faults.iter().any(|entry| entry == "once") && generation != "1" { Vec::new() } else { faults }
 }
 
 fn main() -> anyhow::Result<()> {
-    let env = Env::process();
+    let env = Env::from_process();
     let var = |name: &str| env.get(name).map(str::to_owned).ok_or_else(|| anyhow::anyhow!("{name} is missing"));
     let mut fds = NamedFds::inherit(&var("WK_LISTEN_FDS")?, &var("WK_LISTEN_FDNAMES")?)?;
     let identity = var("WK_INSTANCE")?;
@@ -314,43 +314,50 @@ fn main() -> anyhow::Result<()> {
     let (instance, generation) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
     let incarnation = u64::from_str_radix(&parts.next().unwrap_or_default(), 16)?;
     let node_sock = PathBuf::from(var("WK_RUNTIME")?).join(wk_rpc::table::NODE_SOCKET);
-    let folder = PathBuf::from(var("WK_FAULTS")?);
-    let words = words(&folder, &instance, &generation);
+    let faults_dir = PathBuf::from(var("WK_FAULTS")?);
+    let faults = read_faults(&faults_dir, &instance, &generation);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         // This daemon has no connections to others, so it acknowledges each node table as soon as it arrives.
         let _table = wk_rpc::table::watch(node_sock, &instance, incarnation);
         let (health, health_service) = tonic_health::server::health_reporter();
-        let child =
-            Child { instance, generation, folder, words: Arc::new(words), health, activated: Arc::default(), waits: Arc::default() };
-        child.event(&format!("spawn {} {}", std::process::id(), var("WK_LISTEN_FDNAMES")?));
-        let _alone = child.alone()?;
-        if let Some(text) = child.value("log") {
+        let daemon = FaultDaemon {
+            instance,
+            generation,
+            faults_dir,
+            faults: Arc::new(faults),
+            health,
+            activated: Arc::default(),
+            wait_reason: Arc::default(),
+        };
+        daemon.record_event(&format!("spawn {} {}", std::process::id(), var("WK_LISTEN_FDNAMES")?));
+        let _instance_lock = daemon.lock_instance()?;
+        if let Some(text) = daemon.fault_value("log") {
             writeln!(std::io::stderr(), "{}", text.replace('_', " "))?;
         }
-        let _log = fds.take("log").map(|socket| tokio::spawn(wk_lifecycle::follow_log(socket)));
-        child.writes();
-        if let Some(code) = child.value("exit") {
+        let _log = fds.take("log").map(|socket| tokio::spawn(wk_lifecycle::follow_log_rotation(socket)));
+        daemon.try_writes();
+        if let Some(code) = daemon.fault_value("exit") {
             std::process::exit(code.parse()?);
         }
-        child.flood()?;
-        child.start_others()?;
-        child.burn();
-        child.hang_on_usr1()?;
-        tokio::time::sleep(child.ms("slow-init").unwrap_or_default()).await;
-        child.say(false).await;
-        child.health.set_service_status("wk.live", ServingStatus::Serving).await;
-        let identity = if child.has("wrong-nonce") { "somebody/1/else".to_owned() } else { identity };
+        daemon.flood_stderr()?;
+        daemon.spawn_grandchildren()?;
+        daemon.burn_cpu();
+        daemon.hang_on_usr1()?;
+        tokio::time::sleep(daemon.fault_duration("slow-init").unwrap_or_default()).await;
+        daemon.set_ready(false).await;
+        daemon.health.set_service_status("wk.live", ServingStatus::Serving).await;
+        let identity = if daemon.has_fault("wrong-nonce") { "somebody/1/else".to_owned() } else { identity };
         let routes =
-            Routes::new(health_service).add_service(LifecycleServer::new(child.clone())).add_service(AdminServer::new(child.clone()));
+            Routes::new(health_service).add_service(LifecycleServer::new(daemon.clone())).add_service(AdminServer::new(daemon.clone()));
         let listener = fds.take("health").ok_or_else(|| anyhow::anyhow!("no health listener"))?;
-        child.exit_on_usr1()?;
-        let options = wk_rpc::ServeOptions { identity: Some(identity), beside: Vec::new() };
+        daemon.exit_on_usr1()?;
+        let options = wk_rpc::ServeOptions { identity: Some(identity), raw_handlers: Vec::new() };
         let serve = wk_rpc::serve(listener.into(), routes, options, std::future::pending());
         let serve = async {
             tokio::select! {
                 served = serve => served,
-                () = child.health_closes() => {
+                () = daemon.wait_for_health_close() => {
                     // Close all health connections, because each is served by its own task.
                     for fd in 3..1024 {
                         let name = nix::sys::socket::getsockname::<nix::sys::socket::UnixAddr>(fd);
@@ -362,14 +369,14 @@ fn main() -> anyhow::Result<()> {
                 }
             }
         };
-        let live = async {
-            child.live().await;
+        let run = async {
+            daemon.run_after_activation().await;
             std::future::pending::<()>().await;
         };
         tokio::select! {
             served = serve => served.map_err(Into::into),
-            () = live => Ok(()),
-            () = child.ended() => Ok(()),
+            () = run => Ok(()),
+            () = daemon.wait_for_shutdown() => Ok(()),
         }
     })
 }

@@ -5,58 +5,61 @@ use wk_proto::node::v1::State;
 use wk_proto::node::v1::node_table_client::NodeTableClient;
 use wk_proto::node::v1::{StallReport, WatchRequest};
 
-use crate::node::{FAULTS, Node, Plan};
+use crate::harness::{FAULTS_DIR, NodeBuilder, TestNode};
 
 /// Catalogue row 4.
 #[tokio::test]
-async fn restarts_a_killed_daemon_at_once_and_keeps_the_others() {
+async fn restarts_only_the_killed_daemon_immediately() {
     // The backoff is one hour, so the test times out unless the first restart is immediate.
-    let node = Plan::new("supervisor:\n  daemons:\n    gateway:\n      backoff: {base: 1h, cap: 1h}").spawn();
-    let before = node.wait("ready", |s| s.overall == "ready").await;
+    let node = NodeBuilder::new("supervisor:\n  daemons:\n    gateway:\n      backoff: {base: 1h, cap: 1h}").spawn();
+    let before = node.wait_for_status("ready", |s| s.overall == "ready").await;
     let gateway = node.instance("gateway@0").await;
     node.signal("gateway@0", Signal::SIGKILL).await;
-    let back = node.wait_back("gateway@0", gateway.generation).await;
-    assert_eq!(back.restarts, 1);
-    node.wait("ready", |s| s.overall == "ready").await;
-    let again = back.generation.to_string();
-    node.seen("admitted again", |events| events.iter().position(|(i, g, w)| i == "gateway@0" && *g == again && w == "admit")).await;
-    for old in before.instances.iter().filter(|i| i.name != "gateway@0") {
+    let restarted = node.wait_for_restart("gateway@0", gateway.generation).await;
+    assert_eq!(restarted.restarts, 1);
+    node.wait_for_status("ready", |s| s.overall == "ready").await;
+    let new_generation = restarted.generation.to_string();
+    node.wait_for_events("admitted again", |events| {
+        events.iter().position(|(instance, generation, event)| instance == "gateway@0" && *generation == new_generation && event == "admit")
+    })
+    .await;
+    for old in before.instances.iter().filter(|instance| instance.name != "gateway@0") {
         assert_eq!(node.instance(&old.name).await.pid, old.pid, "{} was disturbed", old.name);
     }
 }
 
-/// Catalogue row 15: the pauses grow, the reason is shown, `crash_loop` is set, and the restarts continue.
+/// Catalogue row 15: the backoff grows, the reason is shown, `crash_loop` is set, and the restarts continue.
 #[tokio::test]
-async fn backs_off_from_a_crash_loop_and_says_why() {
-    let node = Node::start().await;
-    node.fault("worker.user@0", "crash=1");
+async fn crash_loop_backs_off_and_shows_reason() {
+    let node = TestNode::start().await;
+    node.set_fault("worker.user@0", "crash=1");
     node.signal("worker.user@0", Signal::SIGKILL).await;
-    let flagged = node.wait_instance("worker.user@0", "in a crash loop", |i| i.crash_loop && i.state() == State::Backoff).await;
-    assert!(flagged.why.contains("exit 1; next try in") && flagged.why.contains("crash loop"), "{}", flagged.why);
-    // The instance leaves the state `backoff` for each restart, so repeat the command until it shows the pause.
-    let (code, out) = node.wkctl_says(&["status"], &["backoff", "exit 1"]).await;
+    let looping = node.wait_for_instance("worker.user@0", "in a crash loop", |i| i.crash_loop && i.state() == State::Backoff).await;
+    assert!(looping.why.contains("exit 1; next try in") && looping.why.contains("crash loop"), "{}", looping.why);
+    // The instance leaves the state `backoff` for each restart, so repeat the command until it shows the backoff.
+    let (code, out) = node.wkctl_until_contains(&["status"], &["backoff", "exit 1"]).await;
     assert_eq!(code, Some(1), "{out}");
-    std::fs::remove_file(node.dir().join(FAULTS).join("worker.user@0")).unwrap();
-    node.must_wkctl(&["restart", "worker.user"]).await;
-    node.wait("ready", |s| s.overall == "ready").await;
+    std::fs::remove_file(node.dir().join(FAULTS_DIR).join("worker.user@0")).unwrap();
+    node.wkctl_ok(&["restart", "worker.user"]).await;
+    node.wait_for_status("ready", |s| s.overall == "ready").await;
 }
 
 /// Catalogue rows 12 and 20: SIGCHLD reports the stopped process, which is then probed and replaced. The reported reason proves that the
 /// probe found it, and not a later liveness check.
 #[tokio::test]
-async fn replaces_a_stopped_daemon_that_answers_no_probe() {
-    let node = Node::start().await;
+async fn replaces_sigstopped_daemon_after_failed_probe() {
+    let node = TestNode::start().await;
     let old = node.instance("worker.channel@0").await;
     node.signal("worker.channel@0", Signal::SIGSTOP).await;
-    let back = node.wait_back("worker.channel@0", old.generation).await;
-    assert_ne!(back.pid, old.pid);
-    node.said("hang: stopped, no answer to a probe, ended by signal 6 (ABRT)").await;
+    let restarted = node.wait_for_restart("worker.channel@0", old.generation).await;
+    assert_ne!(restarted.pid, old.pid);
+    node.wait_for_output("hang: stopped, no answer to a probe, ended by signal 6 (ABRT)").await;
 }
 
 /// A stall report about a healthy daemon only causes a probe. A report about an earlier process is ignored.
 #[tokio::test]
-async fn a_stall_report_probes_and_spares_the_living() {
-    let node = Node::start().await;
+async fn stall_report_does_not_restart_healthy_daemon() {
+    let node = TestNode::start().await;
     let channel = wk_rpc::dial(node.runtime().join("node.sock")).await.unwrap();
     let mut client = NodeTableClient::new(channel);
     let mut tables = client.watch(WatchRequest { instance: "test".into() }).await.unwrap().into_inner();
@@ -68,32 +71,35 @@ async fn a_stall_report_probes_and_spares_the_living() {
         let report = StallReport { reporter: "test".into(), instance: "api@0".into(), incarnation, stalled_ms: 2000 };
         client.report_stall(report).await.unwrap();
     }
-    node.must_wkctl(&["restart", "worker.user"]).await;
+    node.wkctl_ok(&["restart", "worker.user"]).await;
     assert_eq!(node.instance("api@0").await.generation, 1);
 }
 
 /// Catalogue row 24: processes that a daemon left in its process group are killed.
 #[tokio::test]
-async fn kills_the_group_of_a_dead_daemon() {
-    let plan = Plan::new("").fault("worker.push@0", "grandchild once");
-    let node = plan.spawn();
-    node.wait("ready", |s| s.overall == "ready").await;
-    let grandchild =
-        node.seen("a grandchild", |events| events.iter().find_map(|(_, _, w)| w.strip_prefix("grandchild ")?.parse::<u32>().ok())).await;
+async fn kills_process_group_of_dead_daemon() {
+    let builder = NodeBuilder::new("").with_fault("worker.push@0", "grandchild once");
+    let node = builder.spawn();
+    node.wait_for_status("ready", |s| s.overall == "ready").await;
+    let grandchild = node
+        .wait_for_events("a grandchild", |events| {
+            events.iter().find_map(|(_, _, event)| event.strip_prefix("grandchild ")?.parse::<u32>().ok())
+        })
+        .await;
     let old = node.instance("worker.push@0").await;
     node.signal("worker.push@0", Signal::SIGKILL).await;
-    node.wait_back("worker.push@0", old.generation).await;
-    node.wait_gone(grandchild).await;
-    node.wait("ready", |s| s.overall == "ready").await;
+    node.wait_for_restart("worker.push@0", old.generation).await;
+    node.wait_for_pid_exit(grandchild).await;
+    node.wait_for_status("ready", |s| s.overall == "ready").await;
 }
 
 #[tokio::test]
-async fn why_and_the_log_name_the_sender_of_a_signal() {
-    let node = Node::start().await;
-    node.must_wkctl(&["signal", "worker.user", "KILL"]).await;
-    node.wait_back("worker.user@0", 1).await;
+async fn why_and_log_show_signal_sender() {
+    let node = TestNode::start().await;
+    node.wkctl_ok(&["signal", "worker.user", "KILL"]).await;
+    node.wait_for_restart("worker.user@0", 1).await;
     let sender = format!("signal 9 (KILL) sent by uid {} pid ", rustix::process::geteuid().as_raw());
-    let why = node.must_wkctl(&["why", "worker.user"]).await;
-    assert!(why.lines().any(|line| line.contains(&sender) && line.contains(" wkctl;")), "{why}");
-    node.said(&format!("worker.user@0 {sender}")).await;
+    let why_output = node.wkctl_ok(&["why", "worker.user"]).await;
+    assert!(why_output.lines().any(|line| line.contains(&sender) && line.contains(" wkctl;")), "{why_output}");
+    node.wait_for_output(&format!("worker.user@0 {sender}")).await;
 }

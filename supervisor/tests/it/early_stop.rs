@@ -14,18 +14,18 @@ use tokio::net::unix::pipe;
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
-use crate::node::{PATIENCE, Plan};
+use crate::harness::{NodeBuilder, WAIT_TIMEOUT};
 
 /// Runs a command as process 1, and signals it while it or its child waits for data from `fifo`. It must end with code 0.
-async fn stops_while_reading(plan: Plan, fifo: &Path, signal: Signal, words: &[&OsStr]) {
-    let namespace = ["--pid", "--fork", "--mount-proc", "--kill-child"];
-    if !Command::new("unshare").args(namespace).arg("true").status().await.is_ok_and(|status| status.success()) {
+async fn assert_stops_while_reading(builder: NodeBuilder, fifo: &Path, signal: Signal, argv: &[&OsStr]) {
+    let unshare_args = ["--pid", "--fork", "--mount-proc", "--kill-child"];
+    if !Command::new("unshare").args(unshare_args).arg("true").status().await.is_ok_and(|status| status.success()) {
         return wk_testkit::skip("no process namespace can be made");
     }
     mkfifo(fifo, Mode::S_IRWXU).unwrap();
-    let mut node = plan.spawn_as(|_| {
+    let mut node = builder.spawn_with(|_| {
         let mut command = Command::new("unshare");
-        command.args(namespace).args(words).kill_on_drop(true);
+        command.args(unshare_args).args(argv).kill_on_drop(true);
         command
     });
     let open = async {
@@ -37,25 +37,25 @@ async fn stops_while_reading(plan: Plan, fifo: &Path, signal: Signal, words: &[&
             }
         }
     };
-    let _sender = timeout(PATIENCE, open).await.unwrap();
-    kill(Pid::from_raw(node.supervisor_child().await.try_into().unwrap()), signal).unwrap();
-    assert_eq!(node.exit().await.code(), Some(0), "{}", node.out());
+    let _sender = timeout(WAIT_TIMEOUT, open).await.unwrap();
+    kill(Pid::from_raw(node.wrapped_supervisor_pid().await.try_into().unwrap()), signal).unwrap();
+    assert_eq!(node.wait_for_exit().await.code(), Some(0), "{}", node.output());
 }
 
 #[tokio::test]
-async fn the_supervisor_stops_while_it_reads_its_configuration() {
+async fn supervisor_stops_while_reading_config() {
     for signal in [Signal::SIGTERM, Signal::SIGINT] {
-        let plan = Plan::new("");
-        let fifo = plan.path().join("slow.yaml");
-        let words = [env!("CARGO_BIN_EXE_wksupervisor").as_ref(), "run".as_ref(), "--config".as_ref(), fifo.as_os_str()];
-        stops_while_reading(plan, &fifo, signal, &words).await;
+        let builder = NodeBuilder::new("");
+        let fifo = builder.path().join("slow.yaml");
+        let argv = [env!("CARGO_BIN_EXE_wksupervisor").as_ref(), "run".as_ref(), "--config".as_ref(), fifo.as_os_str()];
+        assert_stops_while_reading(builder, &fifo, signal, &argv).await;
     }
 }
 
 #[tokio::test]
-async fn the_entrypoint_stops_while_it_prepares_the_folders() {
-    let plan = Plan::new("");
-    let (bin, fifo) = (plan.path().join("bin"), plan.path().join("slow"));
+async fn entrypoint_stops_while_preparing_folders() {
+    let builder = NodeBuilder::new("");
+    let (bin, fifo) = (builder.path().join("bin"), builder.path().join("slow"));
     // Shell functions replace the programs of the image. `wksupervisor folders` never ends.
     let script = format!(
         "HOME={0}; busybox() {{ :; }}; setpriv() {{ :; }}; wksupervisor() {{ cat {1}; }}; . {2}/../scripts/entrypoint",
@@ -64,5 +64,5 @@ async fn the_entrypoint_stops_while_it_prepares_the_folders() {
         env!("CARGO_MANIFEST_DIR")
     );
     fs::create_dir(bin.join("wukongim")).unwrap();
-    stops_while_reading(plan, &fifo, Signal::SIGTERM, &["sh", "-c", &script].map(OsStr::new)).await;
+    assert_stops_while_reading(builder, &fifo, Signal::SIGTERM, &["sh", "-c", &script].map(OsStr::new)).await;
 }

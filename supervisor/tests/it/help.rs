@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use clap::CommandFactory;
 
-use crate::node::Node;
+use crate::harness::TestNode;
 
 fn wkctl(args: &[&str]) -> (Option<i32>, String) {
     let output = Command::new(env!("CARGO_BIN_EXE_wkctl")).args(args).env("COLUMNS", "80").stdin(Stdio::null()).output().unwrap();
@@ -14,7 +14,7 @@ fn wkctl(args: &[&str]) -> (Option<i32>, String) {
 }
 
 #[test]
-fn the_help_is_short_and_grouped_by_task() {
+fn help_is_short_and_grouped_by_task() {
     for (args, exit) in [(&["--help"][..], 0), (&["-h"], 0), (&["help"], 0), (&[], 2)] {
         let (code, text) = wkctl(args);
         assert!(code == Some(exit) && text.contains("\nLook at the node:\n  status "), "{args:?}: {text}");
@@ -32,25 +32,25 @@ fn all_help_fits_into_80_columns() {
 }
 
 #[tokio::test]
-async fn a_restart_of_the_node_is_brief_and_suggests_a_roll() {
-    let node = Node::start().await;
-    let text = node.must_wkctl(&["restart"]).await;
+async fn full_restart_output_is_brief_and_suggests_roll() {
+    let node = TestNode::start().await;
+    let text = node.wkctl_ok(&["restart"]).await;
     assert!(text.contains("`wkctl roll`") && text.contains("lost 0"), "{text}");
     assert!(text.lines().filter(|line| !line.contains("waiting for")).count() <= 6, "{text}");
-    assert!(node.must_wkctl(&["restart", "--verbose"]).await.contains("COMPONENT"));
-    node.fault("api@0", "exit=78");
-    assert!(node.must_wkctl_code(&["restart"], 6).await.contains("COMPONENT"), "a failure shows all details");
+    assert!(node.wkctl_ok(&["restart", "--verbose"]).await.contains("COMPONENT"));
+    node.set_fault("api@0", "exit=78");
+    assert!(node.wkctl_expect_code(&["restart"], 6).await.contains("COMPONENT"), "a failure shows all details");
 }
 
 #[tokio::test]
-async fn a_stop_of_the_node_says_how_to_start_it_again() {
-    let node = Node::start().await;
+async fn full_stop_prints_how_to_start_again() {
+    let node = TestNode::start().await;
     for args in [&["stop", "--dry-run"][..], &["stop", "plugin-host"]] {
-        assert!(!node.must_wkctl(args).await.contains("wkctl start"), "{args:?}");
+        assert!(!node.wkctl_ok(args).await.contains("wkctl start"), "{args:?}");
     }
-    let text = node.must_wkctl(&["stop"]).await;
+    let text = node.wkctl_ok(&["stop"]).await;
     assert!(text.ends_with("start the node with `wkctl start`\n"), "{text}");
-    assert!(node.must_wkctl(&["stop", "-o", "json"]).await.lines().all(|line| line.starts_with('{')));
+    assert!(node.wkctl_ok(&["stop", "-o", "json"]).await.lines().all(|line| line.starts_with('{')));
 }
 
 #[test]
@@ -60,9 +60,9 @@ fn check_warns_if_both_sets_of_units_are_enabled() {
     std::fs::create_dir(&wants).unwrap();
     let enable = |unit: &str| {
         std::os::unix::fs::symlink(dir.path().join(unit), wants.join(unit)).unwrap();
-        let source = wk_supervisor::config::Source { file: Some(dir.path().join("missing.yaml")), ..Default::default() };
-        let (found, _) = wk_supervisor::check::run(&source, &wk_config::Env::default(), &[dir.path()]);
-        found.into_iter().find(|finding| finding.text.contains("both enabled")).map(|finding| finding.next)
+        let config_source = wk_supervisor::config::ConfigSource { file: Some(dir.path().join("missing.yaml")), ..Default::default() };
+        let (found, _) = wk_supervisor::check::run(&config_source, &wk_config::Env::default(), &[dir.path()]);
+        found.into_iter().find(|finding| finding.text.contains("both enabled")).map(|finding| finding.advice)
     };
     assert_eq!(enable("wukongim.service"), None);
     assert_eq!(enable("wukongim.target").unwrap(), "systemctl disable wukongim.target");

@@ -10,7 +10,7 @@ use std::path::Path;
 use nix::sys::signal::Signal;
 use tokio::process::Command;
 
-use crate::node::{BINARIES, Node, Plan, command, copy_program};
+use crate::harness::{BINARIES, NodeBuilder, TestNode, copy_program, supervisor_command};
 
 /// Installs a release and points `current` to it. The releases share one supervisor file, because it is large.
 fn deploy(dir: &Path, release: &str) {
@@ -29,11 +29,11 @@ fn deploy(dir: &Path, release: &str) {
 }
 
 /// Command that runs the supervisor as `program`, without `WK_BIN_DIR`.
-fn run_as(dir: &Path, program: impl AsRef<Path>) -> Command {
-    let (direct, mut run) = (command(dir), Command::new(program.as_ref()));
-    run.args(direct.as_std().get_args()).envs(direct.as_std().get_envs().filter_map(|(k, v)| Some((k, v?))));
-    run.env_remove("WK_BIN_DIR").kill_on_drop(true);
-    run
+fn command_for_program(dir: &Path, program: impl AsRef<Path>) -> Command {
+    let (base_command, mut launch) = (supervisor_command(dir), Command::new(program.as_ref()));
+    launch.args(base_command.as_std().get_args()).envs(base_command.as_std().get_envs().filter_map(|(k, v)| Some((k, v?))));
+    launch.env_remove("WK_BIN_DIR").kill_on_drop(true);
+    launch
 }
 
 fn release_of(pid: u32) -> String {
@@ -41,26 +41,26 @@ fn release_of(pid: u32) -> String {
     program.parent().and_then(Path::file_name).unwrap().to_string_lossy().into_owned()
 }
 
-async fn start(run: impl FnOnce(&Path) -> Command) -> Node {
-    let plan = Plan::new("");
-    deploy(plan.path(), "r1");
-    let run = run(plan.path());
-    let node = plan.spawn_as(|_| run);
-    node.wait("started", |s| s.overall == "ready" && s.ops.is_empty()).await;
+async fn start_release(launch: impl FnOnce(&Path) -> Command) -> TestNode {
+    let builder = NodeBuilder::new("");
+    deploy(builder.path(), "r1");
+    let launch = launch(builder.path());
+    let node = builder.spawn_with(|_| launch);
+    node.wait_for_status("started", |s| s.overall == "ready" && s.ops.is_empty()).await;
     node
 }
 
 /// Replaces the release under a running node, and checks status, a restart after a crash, `roll` and `reexec`.
-async fn upgrade(node: &Node) {
+async fn assert_upgrades(node: &TestNode) {
     node.status().await;
     deploy(node.dir(), "r2");
     assert!(node.status().await.instances.iter().all(|i| i.pending_restart == ["binary"]));
     fs::remove_dir_all(node.dir().join("r1")).unwrap();
     node.signal("api@0", Signal::SIGKILL).await;
-    assert_eq!(release_of(node.wait_back("api@0", 1).await.pid), "r2");
-    node.must_wkctl(&["roll", "--min-ready", "1ms"]).await;
-    node.must_wkctl(&["reexec"]).await;
-    let status = node.wait("ready", |s| s.overall == "ready").await;
+    assert_eq!(release_of(node.wait_for_restart("api@0", 1).await.pid), "r2");
+    node.wkctl_ok(&["roll", "--min-ready", "1ms"]).await;
+    node.wkctl_ok(&["reexec"]).await;
+    let status = node.wait_for_status("ready", |s| s.overall == "ready").await;
     let releases: BTreeSet<String> = status.instances.iter().map(|i| i.pid).chain([status.supervisor_pid]).map(release_of).collect();
     assert_eq!(releases, BTreeSet::from(["r2".to_owned()]));
     // The new supervisor follows the link too.
@@ -69,39 +69,39 @@ async fn upgrade(node: &Node) {
 }
 
 #[tokio::test]
-async fn a_node_started_through_the_link_runs_the_new_release() {
-    upgrade(&start(|dir| run_as(dir, dir.join("current/wksupervisor"))).await).await;
+async fn upgrades_when_started_through_symlink() {
+    assert_upgrades(&start_release(|dir| command_for_program(dir, dir.join("current/wksupervisor"))).await).await;
 }
 
 #[tokio::test]
-async fn a_node_started_by_name_runs_the_new_release() {
+async fn upgrades_when_started_via_path() {
     let by_name = |dir: &Path| {
-        let mut run = run_as(dir, "wksupervisor");
-        run.env("PATH", dir.join("current"));
-        run
+        let mut launch = command_for_program(dir, "wksupervisor");
+        launch.env("PATH", dir.join("current"));
+        launch
     };
-    upgrade(&start(by_name).await).await;
+    assert_upgrades(&start_release(by_name).await).await;
 }
 
 #[tokio::test]
-async fn a_node_started_inside_the_link_runs_the_new_release() {
+async fn upgrades_when_cwd_is_the_symlink() {
     let inside = |dir: &Path| {
-        let mut run = run_as(dir, "./wksupervisor");
-        run.current_dir(dir.join("current")).env("PWD", dir.join("current"));
-        run
+        let mut launch = command_for_program(dir, "./wksupervisor");
+        launch.current_dir(dir.join("current")).env("PWD", dir.join("current"));
+        launch
     };
-    upgrade(&start(inside).await).await;
+    assert_upgrades(&start_release(inside).await).await;
 }
 
 #[tokio::test]
-async fn daemons_of_the_old_release_are_adopted_without_a_record() {
-    let run = |dir: &Path| run_as(dir, dir.join("current/wksupervisor"));
-    let mut node = start(run).await;
+async fn adopts_old_release_daemons_without_state_file() {
+    let launch = |dir: &Path| command_for_program(dir, dir.join("current/wksupervisor"));
+    let mut node = start_release(launch).await;
     let pids = |status: wk_proto::supervisor::v1::Snapshot| status.instances.iter().map(|i| i.pid).collect::<Vec<_>>();
     let before = pids(node.status().await);
     node.kill_supervisor().await;
     fs::remove_file(node.runtime().join("state")).unwrap();
     deploy(node.dir(), "r2");
-    node.spawn_supervisor_as(run(node.dir()));
-    assert_eq!(pids(node.wait("ready", |s| s.overall == "ready").await), before, "{}", node.out());
+    node.spawn_supervisor_with(launch(node.dir()));
+    assert_eq!(pids(node.wait_for_status("ready", |s| s.overall == "ready").await), before, "{}", node.output());
 }

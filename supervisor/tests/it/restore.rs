@@ -8,26 +8,26 @@ use std::process::Stdio;
 
 use nix::sys::signal::Signal;
 use tokio::process::Command;
-use wk_backup::{FORMAT, File, Manifest, Writer};
+use wk_backup::{FORMAT_VERSION, FileEntry, Manifest, Writer};
 
-use crate::node::{Node, PATIENCE, signal_known};
+use crate::harness::{TestNode, WAIT_TIMEOUT, signal_instance};
 
 /// Restores a small backup, without naming the runtime folder. Returns the exit code and the error message.
-async fn restore(node: &Node, option: &str, path: &Path) -> (Option<i32>, String) {
+async fn restore(node: &TestNode, option: &str, path: &Path) -> (Option<i32>, String) {
     let backup = node.dir().join("node.tar");
-    let manifest = Manifest { format: FORMAT, files: vec![File::new("cluster/data/CURRENT", 1)], ..Manifest::default() };
+    let manifest = Manifest { format: FORMAT_VERSION, files: vec![FileEntry::new("cluster/data/CURRENT", 1)], ..Manifest::default() };
     let mut writer = Writer::new(fs::File::create(&backup).unwrap(), manifest).unwrap();
-    writer.file(&b"x"[..]).unwrap();
+    writer.write_file(&b"x"[..]).unwrap();
     writer.finish().unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_wkctl"));
     let run = command.arg("restore").arg(backup).arg(option).arg(path).stdin(Stdio::null()).output();
-    let output = tokio::time::timeout(PATIENCE, run).await.unwrap().unwrap();
+    let output = tokio::time::timeout(WAIT_TIMEOUT, run).await.unwrap().unwrap();
     (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
 #[tokio::test]
-async fn a_restore_is_refused_after_the_data_of_a_running_node_was_moved() {
-    let mut node = Node::start().await;
+async fn restore_is_refused_for_running_node_with_moved_data() {
+    let mut node = TestNode::start().await;
     let (config, data, link) = (node.dir().join("wukongim.yaml"), node.dir().join("data"), node.dir().join("link"));
     fs::rename(&data, node.dir().join("data.old")).unwrap();
     std::os::unix::fs::symlink(node.dir(), &link).unwrap();
@@ -37,26 +37,26 @@ async fn a_restore_is_refused_after_the_data_of_a_running_node_was_moved() {
     }
     assert!(!data.join("cluster").exists());
     assert_eq!(restore(&node, "--data", &node.dir().join("other")).await.0, Some(0), "another node may have the same id");
-    node.must_wkctl(&["stop"]).await;
+    node.wkctl_ok(&["stop"]).await;
     assert_eq!(restore(&node, "--config", &config).await.0, Some(75), "the supervisor still runs");
-    node.must_wkctl(&["stop", "--supervisor"]).await;
-    node.exit().await;
+    node.wkctl_ok(&["stop", "--supervisor"]).await;
+    node.wait_for_exit().await;
     // The supervisor may have created its folder again.
     fs::rename(&data, node.dir().join("data.old-2")).unwrap_or_default();
     assert_eq!(restore(&node, "--config", &config).await, (Some(0), String::new()));
 }
 
 #[tokio::test]
-async fn a_restore_is_refused_while_daemons_outlive_their_supervisor() {
-    let mut node = Node::start().await;
+async fn restore_is_refused_while_orphaned_daemons_run() {
+    let mut node = TestNode::start().await;
     let (config, status) = (node.dir().join("wukongim.yaml"), node.status().await);
     node.kill_supervisor().await;
     fs::remove_dir_all(node.dir().join("data")).unwrap();
     let (code, text) = restore(&node, "--config", &config).await;
     assert!(code == Some(75) && text.contains("wksupervisor reap"), "{code:?} {text}");
     for instance in &status.instances {
-        signal_known(&status, &instance.name, Signal::SIGKILL);
-        node.wait_gone(instance.pid).await;
+        signal_instance(&status, &instance.name, Signal::SIGKILL);
+        node.wait_for_pid_exit(instance.pid).await;
     }
     assert_eq!(restore(&node, "--config", &config).await, (Some(0), String::new()), "sockets that were left behind do not count");
 }

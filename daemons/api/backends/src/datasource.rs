@@ -1,7 +1,7 @@
 //! Reads data that the business backend owns (`docs/protocol/webhooks.md` §6): the system accounts, and the settings and members of
 //! channels ([`pull`]).
 
-mod info;
+mod channel_flags;
 pub mod pull;
 
 use std::collections::BTreeSet;
@@ -12,37 +12,37 @@ use reqwest::{Client, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::sleep;
-use wk_business::accounts;
 use wk_business::dto::SystemUids;
 use wk_business::node::{Node, NodeError};
+use wk_business::system_accounts;
 use wk_telemetry::IntGauge;
 
-use crate::limits::{DATASOURCE_BYTES_MAX, DATASOURCE_EVERY, DATASOURCE_RETRY};
-use crate::webhook::sender::{SenderError, client};
+use crate::limits::{DATASOURCE_BYTES_MAX, DATASOURCE_RETRY_DELAY, DATASOURCE_SYNC_INTERVAL};
+use crate::webhook::sender::{SenderError, pooled_client};
 use crate::webhook::signature::Signer;
 
-/// Reason why an answer was not used.
+/// Reason why a response was not used.
 #[derive(Debug, thiserror::Error)]
-enum Failure {
+enum DatasourceError {
     #[error("http")]
     Http(#[source] reqwest::Error),
     #[error("backend answered {0}")]
     Status(StatusCode),
     #[error("answer is larger than {DATASOURCE_BYTES_MAX} bytes")]
-    Large,
+    TooLarge,
     #[error("answer is not what was asked for")]
     Json(#[from] serde_json::Error),
     #[error("answer to getChannelInfo is invalid")]
-    Info(#[from] info::InfoError),
+    InvalidFlags(#[from] channel_flags::FlagsError),
     #[error("{0}")]
-    Change(wk_business::error::ApiError),
+    Api(wk_business::error::ApiError),
     #[error("the stored data of the channel cannot be read or written")]
-    Rows(#[from] NodeError),
+    Storage(#[from] NodeError),
     #[error("no answer in time")]
-    Late,
+    Timeout,
 }
 
-impl From<reqwest::Error> for Failure {
+impl From<reqwest::Error> for DatasourceError {
     /// Removes the URL from the error, because the URL may contain a secret.
     fn from(err: reqwest::Error) -> Self {
         Self::Http(err.without_url())
@@ -51,105 +51,105 @@ impl From<reqwest::Error> for Failure {
 
 /// Client of the backend.
 #[derive(Debug, Clone)]
-struct Source {
-    client: Client,
+struct DatasourceClient {
+    http: Client,
     url: String,
 }
 
-impl Source {
+impl DatasourceClient {
     fn new(url: &str) -> Result<Self, SenderError> {
-        Ok(Self { client: client(&[url], &Signer::default())?, url: url.to_owned() })
+        Ok(Self { http: pooled_client(&[url], &Signer::default())?, url: url.to_owned() })
     }
 
-    /// Sends a request in the datasource protocol of the original server, and reads the answer.
-    async fn ask<T: DeserializeOwned>(&self, cmd: &str, data: Value) -> Result<T, Failure> {
-        let mut answer = self.client.post(&self.url).json(&json!({"cmd": cmd, "data": data})).send().await?;
-        if answer.status() != StatusCode::OK {
-            return Err(Failure::Status(answer.status()));
+    /// Sends a request in the datasource protocol of the original server, and reads the response.
+    async fn call<T: DeserializeOwned>(&self, cmd: &str, data: Value) -> Result<T, DatasourceError> {
+        let mut response = self.http.post(&self.url).json(&json!({"cmd": cmd, "data": data})).send().await?;
+        if response.status() != StatusCode::OK {
+            return Err(DatasourceError::Status(response.status()));
         }
         let mut body = Vec::new();
-        while let Some(chunk) = answer.chunk().await? {
+        while let Some(chunk) = response.chunk().await? {
             body.extend_from_slice(&chunk);
             if body.len() > DATASOURCE_BYTES_MAX {
-                return Err(Failure::Large);
+                return Err(DatasourceError::TooLarge);
             }
         }
         Ok(serde_json::from_slice(body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&body))?)
     }
 
     /// Reads a list of users. Empty names are dropped, and null counts as an empty list, because Go encodes an empty list as null.
-    async fn uids(&self, cmd: &str, data: Value) -> Result<BTreeSet<String>, Failure> {
-        let uids: Option<Vec<String>> = self.ask(cmd, data).await?;
-        Ok(named(uids.unwrap_or_default()))
+    async fn fetch_uids(&self, cmd: &str, data: Value) -> Result<BTreeSet<String>, DatasourceError> {
+        let uids: Option<Vec<String>> = self.call(cmd, data).await?;
+        Ok(non_blank_uids(uids.unwrap_or_default()))
     }
 
-    /// Reads the system accounts. Null is an error here. A backend that does not know this request also answers null, and such an answer
+    /// Reads the system accounts. Null is an error here. A backend that does not know this request also answers null, and such a response
     /// must not remove accounts that operators have added.
-    async fn accounts(&self) -> Result<BTreeSet<String>, Failure> {
-        self.ask("getSystemUIDs", json!({})).await.map(named)
+    async fn fetch_system_uids(&self) -> Result<BTreeSet<String>, DatasourceError> {
+        self.call("getSystemUIDs", json!({})).await.map(non_blank_uids)
     }
 }
 
-fn named(uids: Vec<String>) -> BTreeSet<String> {
+fn non_blank_uids(uids: Vec<String>) -> BTreeSet<String> {
     uids.into_iter().filter(|uid| !uid.trim().is_empty()).collect()
 }
 
 /// Keeps the stored system accounts equal to those of the backend.
-pub struct Datasource {
-    source: Source,
+pub struct SystemAccountSync {
+    client: DatasourceClient,
     node: Arc<dyn Node>,
     /// 1 if the last request failed, otherwise 0.
-    away: IntGauge,
+    down_gauge: IntGauge,
 }
 
-impl std::fmt::Debug for Datasource {
+impl std::fmt::Debug for SystemAccountSync {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Datasource").field("source", &self.source).finish_non_exhaustive()
+        f.debug_struct("SystemAccountSync").field("client", &self.client).finish_non_exhaustive()
     }
 }
 
-impl Datasource {
+impl SystemAccountSync {
     /// Creates a client for this URL.
     ///
     /// # Errors
     /// [`SenderError::Client`].
-    pub fn new(url: &str, node: Arc<dyn Node>, away: IntGauge) -> Result<Self, SenderError> {
-        Ok(Self { source: Source::new(url)?, node, away })
+    pub fn new(url: &str, node: Arc<dyn Node>, down_gauge: IntGauge) -> Result<Self, SenderError> {
+        Ok(Self { client: DatasourceClient::new(url)?, node, down_gauge })
     }
 
     /// Updates the stored list from the backend, forever. A failure changes nothing.
-    pub async fn follow(self) {
+    pub async fn run(self) {
         loop {
-            let refreshed = self.refresh().await;
-            self.away.set(refreshed.is_err().into());
-            let pause: Duration = match refreshed {
+            let result = self.refresh().await;
+            self.down_gauge.set(result.is_err().into());
+            let delay: Duration = match result {
                 Ok(changed) => {
                     tracing::debug!(changed, "system accounts were updated from the datasource");
-                    DATASOURCE_EVERY
+                    DATASOURCE_SYNC_INTERVAL
                 }
                 Err(err) => {
                     let cause = std::error::Error::source(&err).map(ToString::to_string);
                     tracing::warn!(%err, cause, "system accounts were not read from the datasource");
-                    DATASOURCE_RETRY
+                    DATASOURCE_RETRY_DELAY
                 }
             };
-            sleep(pause).await;
+            sleep(delay).await;
         }
     }
 
     /// Returns how many accounts were added or removed.
-    async fn refresh(&self) -> Result<usize, Failure> {
-        let named = self.source.accounts().await?;
-        let stored: BTreeSet<String> = accounts::list(&*self.node).await.map_err(Failure::Change)?.into_iter().collect();
-        let only = |a: &BTreeSet<String>, b: &BTreeSet<String>| SystemUids { uids: a.difference(b).cloned().collect() };
+    async fn refresh(&self) -> Result<usize, DatasourceError> {
+        let remote = self.client.fetch_system_uids().await?;
+        let stored: BTreeSet<String> = system_accounts::list(&*self.node).await.map_err(DatasourceError::Api)?.into_iter().collect();
+        let difference = |a: &BTreeSet<String>, b: &BTreeSet<String>| SystemUids { uids: a.difference(b).cloned().collect() };
         // An empty list removes no accounts: a backend that manages none also answers with an empty list.
-        let (new, gone) = (only(&named, &stored), only(if named.is_empty() { &named } else { &stored }, &named));
-        let changed = new.uids.len() + gone.uids.len();
-        if !new.uids.is_empty() {
-            accounts::add(&*self.node, new).await.map_err(Failure::Change)?;
+        let (to_add, to_remove) = (difference(&remote, &stored), difference(if remote.is_empty() { &remote } else { &stored }, &remote));
+        let changed = to_add.uids.len() + to_remove.uids.len();
+        if !to_add.uids.is_empty() {
+            system_accounts::add(&*self.node, to_add).await.map_err(DatasourceError::Api)?;
         }
-        if !gone.uids.is_empty() {
-            accounts::remove(&*self.node, gone).await.map_err(Failure::Change)?;
+        if !to_remove.uids.is_empty() {
+            system_accounts::remove(&*self.node, to_remove).await.map_err(DatasourceError::Api)?;
         }
         Ok(changed)
     }
@@ -160,21 +160,21 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn null_is_no_list_of_accounts() {
+    async fn null_response_is_an_error_only_for_system_accounts() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
         let routes = axum::Router::new()
             .route("/null", axum::routing::post(async || "null"))
             .route("/list", axum::routing::post(async || r#"["a"," "]"#));
         tokio::spawn(axum::serve(listener, routes).into_future());
-        let source = |path: &str| Source::new(&format!("http://{addr}/{path}")).unwrap();
-        assert!(matches!(source("null").accounts().await, Err(Failure::Json(_))));
-        assert!(source("null").uids("getSubscribers", json!({})).await.unwrap().is_empty());
-        assert_eq!(source("list").accounts().await.unwrap(), ["a".to_owned()].into());
+        let client = |path: &str| DatasourceClient::new(&format!("http://{addr}/{path}")).unwrap();
+        assert!(matches!(client("null").fetch_system_uids().await, Err(DatasourceError::Json(_))));
+        assert!(client("null").fetch_uids("getSubscribers", json!({})).await.unwrap().is_empty());
+        assert_eq!(client("list").fetch_system_uids().await.unwrap(), ["a".to_owned()].into());
     }
 
     #[tokio::test]
-    async fn an_empty_list_removes_no_account() {
+    async fn empty_response_removes_no_system_account() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
         let routes = axum::Router::new()
@@ -182,20 +182,20 @@ mod tests {
             .route("/two", axum::routing::post(async || r#"["a","b"]"#))
             .route("/one", axum::routing::post(async || r#"["b"]"#));
         tokio::spawn(axum::serve(listener, routes).into_future());
-        let node: Arc<dyn Node> = Arc::new(crate::world::World::default());
-        let away = wk_telemetry::Metrics::new().gauge("wk_test_away", "For a test.");
-        for (path, accounts) in [("two", &["a", "b"][..]), ("empty", &["a", "b"]), ("one", &["b"]), ("empty", &["b"])] {
-            let datasource = Datasource::new(&format!("http://{addr}/{path}"), Arc::clone(&node), away.clone()).unwrap();
-            datasource.refresh().await.unwrap();
-            assert_eq!(accounts::list(&*node).await.unwrap(), accounts, "after {path}");
+        let node: Arc<dyn Node> = Arc::new(crate::world::FakeCluster::default());
+        let down_gauge = wk_telemetry::Metrics::new().gauge("wk_test_away", "For a test.");
+        for (path, expected) in [("two", &["a", "b"][..]), ("empty", &["a", "b"]), ("one", &["b"]), ("empty", &["b"])] {
+            let sync = SystemAccountSync::new(&format!("http://{addr}/{path}"), Arc::clone(&node), down_gauge.clone()).unwrap();
+            sync.refresh().await.unwrap();
+            assert_eq!(system_accounts::list(&*node).await.unwrap(), expected, "after {path}");
         }
     }
 
     #[tokio::test]
-    async fn the_log_has_no_key_of_a_backend_that_is_away() {
-        let place = wk_testkit::place::Place::new().unwrap();
-        let failure = Source::new(&format!("http://{place}/hook?key=hunter2")).unwrap().accounts().await.unwrap_err();
-        let told = format!("{failure} {failure:?} {:?}", std::error::Error::source(&failure).map(ToString::to_string));
-        assert!(matches!(failure, Failure::Http(_)) && !told.contains("hunter2"), "{told}");
+    async fn connection_error_omits_the_url_secret() {
+        let addr = wk_testkit::reserved_port::ReservedPort::new().unwrap();
+        let failure = DatasourceClient::new(&format!("http://{addr}/hook?key=hunter2")).unwrap().fetch_system_uids().await.unwrap_err();
+        let logged = format!("{failure} {failure:?} {:?}", std::error::Error::source(&failure).map(ToString::to_string));
+        assert!(matches!(failure, DatasourceError::Http(_)) && !logged.contains("hunter2"), "{logged}");
     }
 }

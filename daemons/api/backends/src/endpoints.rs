@@ -1,10 +1,10 @@
 //! Lets operators inspect and manage webhook endpoints with `wkctl webhooks`.
 //!
-//! [`service`] implements the gRPC calls. [`letters`] builds the requests that resend dead letters (events that were given up). Both reach the
+//! [`service`] implements the gRPC calls. [`resend`] builds the requests that resend dead letters (events that were given up). Both reach the
 //! endpoints through the trait [`Endpoints`].
 
-mod letters;
-mod offline_letters;
+mod offline_dead_letters;
+mod resend;
 mod service;
 
 use bytes::Bytes;
@@ -26,11 +26,11 @@ pub trait Endpoints: Send + Sync + 'static {
     /// The journal or the spool could not be asked.
     async fn list(&self) -> Result<Vec<pb::Endpoint>, CallError>;
 
-    /// Sends one signed request without a retry. `agent`: use the address for agent channels.
+    /// Sends one signed request without a retry. `for_agent`: use the address for agent channels.
     ///
     /// # Errors
-    /// [`Failure`] with the endpoint's answer.
-    async fn send(&self, name: &str, event: &str, body: Bytes, agent: bool) -> Result<(), Failure>;
+    /// [`Failure`] with the endpoint's response.
+    async fn send(&self, name: &str, event: &str, body: Bytes, for_agent: bool) -> Result<(), Failure>;
 
     /// Latest requests to an endpoint, newest first.
     fn deliveries(&self, name: &str) -> Vec<pb::Delivery>;

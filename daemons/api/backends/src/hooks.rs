@@ -1,16 +1,16 @@
 //! `hooks.beforeSend`: the backend decides for each message whether it may be sent (`docs/protocol/webhooks.md` §7).
 //!
-//! Channel workers send a *question* for each message. [`Desk`] batches the questions into requests. [`mod@format`] encodes the requests and reads
-//! the answers. [`breaker`] is a circuit breaker, so that a backend that is down does not delay every message.
+//! Channel workers send a check for each message. [`HookDispatcher`] batches the checks into requests. [`mod@format`] encodes the requests and reads
+//! the responses. [`breaker`] is a circuit breaker, so that a backend that is down does not delay every message.
 //!
 //! Invariants
-//! - Every question is answered before its deadline: by the backend, or by `onTimeout`.
-//! - A worker keeps its question until it has the answer. If the api dies, the worker asks the next process.
+//! - Every check is answered before its deadline: by the backend, or by `onTimeout`.
+//! - A worker keeps its check until it has the response. If the api dies, the worker asks the next process.
 //! - One message that makes the backend fail does not affect the others: a failed request is split in two, and each half is retried.
 
-mod backend;
 mod breaker;
-mod format;
+mod client;
+mod codec;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,25 +21,27 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
-use wk_business::config::{ConfigError, checked};
+use wk_business::config::{ConfigError, validate_url};
 use wk_business::metrics::{ApiMetrics, Verdict};
 use wk_config::{BeforeSend, OnTimeout};
-use wk_link::item::{Answer, Ask, Body as _};
-use wk_link::verdicts::{Asker, Verdicts};
+use wk_link::hook_responses::{HookResponder, RequestOrigin};
+use wk_link::item::{Body as _, HookDecision, HookRequest};
 use wk_link::{Delivery, LinkSet, Peer};
 use wk_rpc::clock::monotonic_ms;
-use wk_telemetry::trace::{self, HOOK, Whose};
+use wk_telemetry::trace::{self, BEFORE_SEND_HOOK, RefusedMessage};
 use wk_types::Reason;
 
-use crate::limits::{HOOK_MARGIN, HOOK_MESSAGES_MAX, HOOK_POSTS_MAX, HOOK_QUESTIONS_MAX, HOOK_STOP_GRACE, WEBHOOK_BODY_BYTES_MAX};
+use crate::limits::{
+    HOOK_BATCH_MESSAGES_MAX, HOOK_CONCURRENCY, HOOK_DEADLINE_MARGIN, HOOK_QUEUE_CAPACITY, HOOK_STOP_GRACE, WEBHOOK_BODY_BYTES_MAX,
+};
 use crate::webhook::sender::SenderError;
-use backend::Backend;
-use breaker::{Breaker, May};
-use format::Decision;
+use breaker::{Admission, Breaker};
+use client::HookClient;
+use codec::Decision;
 
 /// Error in the configuration of the hook.
 #[derive(Debug, thiserror::Error)]
-pub enum HookError {
+pub enum HookSetupError {
     /// The URL is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
@@ -48,195 +50,203 @@ pub enum HookError {
     Client(#[from] SenderError),
 }
 
-/// A question of a channel worker.
+/// A channel worker's request for a decision about one message.
 #[derive(Debug)]
-struct Question {
-    asker: Asker,
-    /// Deadline for sending the answer.
-    until: Instant,
+struct PendingCheck {
+    requester: RequestOrigin,
+    /// Deadline for sending the response.
+    deadline: Instant,
     body: Bytes,
 }
 
-impl Question {
+impl PendingCheck {
     /// Records that the hook has refused this message, for the manager's page about the message.
-    fn note(&self) {
-        if let Ok(ask) = Ask::decode(&self.body) {
-            trace::refused(ask.message.message_id, || Some(Whose { by: HOOK.to_owned(), ..Whose::default() }));
+    fn trace_refusal(&self) {
+        if let Ok(request) = HookRequest::decode(&self.body) {
+            trace::record_refusal(request.message.message_id, || {
+                Some(RefusedMessage { refused_by: BEFORE_SEND_HOOK.to_owned(), ..RefusedMessage::default() })
+            });
         }
     }
 }
 
-/// Sends answers back to the workers.
+/// Sends responses back to the workers.
 #[derive(Debug, Clone)]
-pub struct Back {
+pub struct Responder {
     /// Links to the channel workers.
     pub links: LinkSet,
-    /// Answers that the workers have not received yet.
-    pub verdicts: Verdicts,
+    /// Responses that the workers have not received yet.
+    pub verdicts: HookResponder,
 }
 
-/// Receives the questions of all workers.
+/// Receives the checks of all workers.
 #[derive(Debug)]
-pub struct Hooks {
-    desk: Option<mpsc::Sender<Question>>,
-    back: Back,
+pub struct HookHandler {
+    tx: Option<mpsc::Sender<PendingCheck>>,
+    responder: Responder,
 }
 
-impl Hooks {
-    /// Accepts a question. If no hook is configured here, the message is allowed. That happens only while worker and api briefly have
+impl HookHandler {
+    /// Accepts a check. If no hook is configured here, the message is allowed. That happens only while worker and api briefly have
     /// different configurations.
-    pub fn take(&self, peer: &Peer, item: &Delivery) {
-        let Ok((asker, ask)) = Asker::of(peer, item) else {
+    pub fn accept(&self, peer: &Peer, item: &Delivery) {
+        let Ok((requester, request)) = RequestOrigin::decode_hook(peer, item) else {
             tracing::error!(sender = peer.name(), "a question cannot be read");
             return peer.settle(item.position);
         };
-        let Some(desk) = &self.desk else { return self.back.verdicts.tell(&self.back.links, asker, Answer::Allow) };
-        let until = Instant::now() + Duration::from_millis(ask.until_ms.saturating_sub(monotonic_ms())).saturating_sub(HOOK_MARGIN);
-        // If the queue is full, the worker gets no answer in time, and decides without the hook. If the api stops, the worker asks the next
+        let Some(tx) = &self.tx else { return self.responder.verdicts.send_verdict(&self.responder.links, requester, HookDecision::Allow) };
+        let deadline =
+            Instant::now() + Duration::from_millis(request.deadline_ms.saturating_sub(monotonic_ms())).saturating_sub(HOOK_DEADLINE_MARGIN);
+        // If the queue is full, the worker gets no response in time, and decides without the hook. If the api stops, the worker asks the next
         // process.
-        drop(desk.try_send(Question { asker, until, body: item.body.clone() }));
+        drop(tx.try_send(PendingCheck { requester, deadline, body: item.body.clone() }));
     }
 }
 
 /// Creates the configured hook, and the task that sends its requests.
 ///
 /// # Errors
-/// [`HookError`].
-pub fn open(config: &BeforeSend, back: Back, metrics: &ApiMetrics) -> Result<(Hooks, Option<Desk>), HookError> {
+/// [`HookSetupError`].
+pub fn open(
+    config: &BeforeSend,
+    responder: Responder,
+    metrics: &ApiMetrics,
+) -> Result<(HookHandler, Option<HookDispatcher>), HookSetupError> {
     if config.url.is_empty() {
-        return Ok((Hooks { desk: None, back }, None));
+        return Ok((HookHandler { tx: None, responder }, None));
     }
     // Invalid keys were already refused when the configuration was read.
-    let keys: Vec<Vec<u8>> = config.secret.iter().filter_map(wk_config::signing::key).collect();
-    let backend = Backend::new(checked("hooks.beforeSend.url", &config.url)?, config.timeout, &keys, metrics.hook_last.clone())?;
-    let (desk, incoming) = mpsc::channel(HOOK_QUESTIONS_MAX);
-    let silence = match config.on_timeout {
+    let keys: Vec<Vec<u8>> = config.secret.iter().filter_map(wk_config::signing::decode_key).collect();
+    let client =
+        HookClient::new(validate_url("hooks.beforeSend.url", &config.url)?, config.timeout, &keys, metrics.hook_last_response.clone())?;
+    let (tx, rx) = mpsc::channel(HOOK_QUEUE_CAPACITY);
+    let timeout_decision = match config.on_timeout {
         OnTimeout::Allow => Decision::Allow,
         OnTimeout::Refuse => Decision::Refuse(Reason::SYSTEM_ERROR),
     };
-    let task = Desk {
-        backend: Arc::new(backend),
-        incoming,
+    let dispatcher = HookDispatcher {
+        client: Arc::new(client),
+        rx,
         queue: VecDeque::new(),
-        posts: JoinSet::new(),
+        in_flight: JoinSet::new(),
         breaker: Breaker::default(),
-        silence,
-        back: back.clone(),
+        timeout_decision,
+        responder: responder.clone(),
         metrics: metrics.clone(),
     };
-    Ok((Hooks { desk: Some(desk), back }, Some(task)))
+    Ok((HookHandler { tx: Some(tx), responder }, Some(dispatcher)))
 }
 
-/// Result of a finished request: its questions, each with the backend's answer.
-type Done = Vec<(Asker, Option<Decision>)>;
+/// Result of a finished request: its checks, each with the backend's response.
+type BatchResult = Vec<(RequestOrigin, Option<Decision>)>;
 
-/// Sends the questions to the backend.
+/// Sends the checks to the backend.
 #[derive(Debug)]
-pub struct Desk {
-    backend: Arc<Backend>,
-    incoming: mpsc::Receiver<Question>,
-    queue: VecDeque<Question>,
-    posts: JoinSet<Done>,
+pub struct HookDispatcher {
+    client: Arc<HookClient>,
+    rx: mpsc::Receiver<PendingCheck>,
+    queue: VecDeque<PendingCheck>,
+    in_flight: JoinSet<BatchResult>,
     breaker: Breaker,
-    /// Decision about a message for which the backend gives no answer (`onTimeout`).
-    silence: Decision,
-    back: Back,
+    /// Decision about a message for which the backend gives no response (`onTimeout`).
+    timeout_decision: Decision,
+    responder: Responder,
     metrics: ApiMetrics,
 }
 
-impl Desk {
-    /// Sends requests until `stop`. Workers keep their unanswered questions, and ask the next process.
+impl HookDispatcher {
+    /// Sends requests until `stop`. Workers keep their unanswered checks, and ask the next process.
     pub async fn run(mut self, stop: CancellationToken) {
         loop {
-            self.send();
-            let late = self.queue.front().map(|question| question.until);
-            // Cancel-safe: each branch takes a whole question or finished request, or nothing.
+            self.dispatch();
+            let next_deadline = self.queue.front().map(|check| check.deadline);
+            // Cancel-safe: each branch takes a whole check or finished request, or nothing.
             tokio::select! {
-                Some(question) = self.incoming.recv(), if self.queue.len() < HOOK_MESSAGES_MAX => {
-                    self.queue.push_back(question);
-                    while self.queue.len() < HOOK_MESSAGES_MAX
-                        && let Ok(next) = self.incoming.try_recv() {
+                Some(check) = self.rx.recv(), if self.queue.len() < HOOK_BATCH_MESSAGES_MAX => {
+                    self.queue.push_back(check);
+                    while self.queue.len() < HOOK_BATCH_MESSAGES_MAX
+                        && let Ok(next) = self.rx.try_recv() {
                         self.queue.push_back(next);
                     }
                 }
-                Some(done) = self.posts.join_next() => self.done(done.unwrap_or_default()),
-                () = sleep_until(late.unwrap_or_else(Instant::now)), if late.is_some() => {}
+                Some(result) = self.in_flight.join_next() => self.handle_result(result.unwrap_or_default()),
+                () = sleep_until(next_deadline.unwrap_or_else(Instant::now)), if next_deadline.is_some() => {}
                 () = stop.cancelled() => break,
             }
         }
-        let rest = async {
-            while let Some(done) = self.posts.join_next().await {
-                self.done(done.unwrap_or_default());
+        let drain = async {
+            while let Some(result) = self.in_flight.join_next().await {
+                self.handle_result(result.unwrap_or_default());
             }
         };
-        if timeout(HOOK_STOP_GRACE, rest).await.is_err() {
+        if timeout(HOOK_STOP_GRACE, drain).await.is_err() {
             tracing::debug!("unanswered questions are left to the next api process");
         }
     }
 
-    /// Starts requests for the waiting questions. There is no batching delay: questions collect only while the limit of parallel requests is reached.
-    fn send(&mut self) {
+    /// Starts requests for the waiting checks. There is no batching delay: checks collect only while the limit of parallel requests is reached.
+    fn dispatch(&mut self) {
         let now = Instant::now();
-        while self.queue.front().is_some_and(|question| question.until <= now) {
-            self.queue.pop_front().into_iter().for_each(|question| self.answer(question.asker, None));
+        while self.queue.front().is_some_and(|check| check.deadline <= now) {
+            self.queue.pop_front().into_iter().for_each(|check| self.respond(check.requester, None));
         }
-        while !self.queue.is_empty() && self.posts.len() < HOOK_POSTS_MAX {
-            let most = match self.breaker.may_ask(now) {
-                May::All => HOOK_MESSAGES_MAX,
-                May::One => 1,
-                May::Nothing => {
-                    for question in std::mem::take(&mut self.queue) {
-                        self.answer(question.asker, None);
+        while !self.queue.is_empty() && self.in_flight.len() < HOOK_CONCURRENCY {
+            let batch_max = match self.breaker.admit(now) {
+                Admission::All => HOOK_BATCH_MESSAGES_MAX,
+                Admission::Probe => 1,
+                Admission::Reject => {
+                    for check in std::mem::take(&mut self.queue) {
+                        self.respond(check.requester, None);
                     }
                     return;
                 }
             };
             let mut bytes = 0;
-            let fits = |question: &&Question| {
-                bytes += question.body.len();
+            let fits = |check: &&PendingCheck| {
+                bytes += check.body.len();
                 bytes <= WEBHOOK_BODY_BYTES_MAX
             };
-            let count = self.queue.iter().take(most).take_while(fits).count().max(1);
-            let questions: Vec<Question> = self.queue.drain(..count).collect();
-            let (backend, seconds) = (Arc::clone(&self.backend), self.metrics.hook_seconds.clone());
-            self.posts.spawn(async move {
-                let said = backend.ask(&questions).await;
-                seconds.observe(now.elapsed().as_secs_f64());
-                questions
+            let count = self.queue.iter().take(batch_max).take_while(fits).count().max(1);
+            let checks: Vec<PendingCheck> = self.queue.drain(..count).collect();
+            let (client, latency) = (Arc::clone(&self.client), self.metrics.hook_seconds.clone());
+            self.in_flight.spawn(async move {
+                let outcome = client.check(&checks).await;
+                latency.observe(now.elapsed().as_secs_f64());
+                checks
                     .iter()
-                    .zip(&said)
-                    .filter(|(_, said)| matches!(said, Some(Decision::Refuse(_))))
-                    .for_each(|(question, _)| question.note());
-                questions.into_iter().map(|question| question.asker).zip(said).collect()
+                    .zip(&outcome)
+                    .filter(|(_, outcome)| matches!(outcome, Some(Decision::Refuse(_))))
+                    .for_each(|(check, _)| check.trace_refusal());
+                checks.into_iter().map(|check| check.requester).zip(outcome).collect()
             });
         }
     }
 
-    fn done(&mut self, done: Done) {
-        if done.iter().any(|(_, said)| said.is_some()) {
-            if self.breaker.answered() {
-                self.metrics.hook_away.set(0);
+    fn handle_result(&mut self, result: BatchResult) {
+        if result.iter().any(|(_, decision)| decision.is_some()) {
+            if self.breaker.record_success() {
+                self.metrics.hook_down.set(0);
                 tracing::info!("the hook answers again: it is asked about every message");
             }
-        } else if self.breaker.failed(Instant::now()) {
-            self.metrics.hook_away.set(1);
-            tracing::error!(instead = ?self.silence, "the hook does not answer: until it does, hooks.beforeSend.onTimeout decides about messages");
+        } else if self.breaker.record_failure(Instant::now()) {
+            self.metrics.hook_down.set(1);
+            tracing::error!(instead = ?self.timeout_decision, "the hook does not answer: until it does, hooks.beforeSend.onTimeout decides about messages");
         }
-        for (asker, said) in done {
-            self.answer(asker, said);
+        for (requester, decision) in result {
+            self.respond(requester, decision);
         }
     }
 
-    /// Sends the backend's answer to a worker. `None`: there was no answer.
-    fn answer(&self, asker: Asker, said: Option<Decision>) {
-        let answered = said.is_some();
-        let said = said.unwrap_or_else(|| self.silence.clone());
-        let (answer, verdict) = match &said {
-            Decision::Allow => (Answer::Allow, Verdict::Allowed),
-            Decision::Refuse(reason) => (Answer::Refuse(*reason), Verdict::Refused),
-            Decision::Change(payload) => (Answer::Change(payload), Verdict::Changed),
+    /// Sends the backend's response to a worker. `None`: there was no response.
+    fn respond(&self, requester: RequestOrigin, decision: Option<Decision>) {
+        let has_decision = decision.is_some();
+        let decision = decision.unwrap_or_else(|| self.timeout_decision.clone());
+        let (response, verdict) = match &decision {
+            Decision::Allow => (HookDecision::Allow, Verdict::Allowed),
+            Decision::Refuse(reason) => (HookDecision::Refuse(*reason), Verdict::Refused),
+            Decision::Rewrite(payload) => (HookDecision::ReplacePayload(payload), Verdict::Changed),
         };
-        self.metrics.judged(if answered { verdict } else { Verdict::Unanswered });
-        self.back.verdicts.tell(&self.back.links, asker, answer);
+        self.metrics.count_verdict(if has_decision { verdict } else { Verdict::NoResponse });
+        self.responder.verdicts.send_verdict(&self.responder.links, requester, response);
     }
 }

@@ -4,7 +4,7 @@
 //! - An [`endpoint`] is a backend with its client ([`sender`], [`grpc`]), whose requests are signed ([`signature`]).
 //! - `msg.notify` and `msg.updated` come from the journal, which [`wk_journal`] follows in commit order. [`notify`] sends them.
 //! - `msg.offline` and `user.onlinestatus` come from workers, and are called [`notices`].
-//! - [`operate`] has the state and the actions for operators. [`super::endpoints`] sends dead letters again.
+//! - [`admin`] has the state and the actions for operators. [`super::endpoints`] sends dead letters again.
 //!
 //! Invariants
 //! - At least once: a cursor moves only past messages that the endpoint has clearly accepted ([`sender`]), or that are stored as dead letters.
@@ -14,13 +14,13 @@
 //!
 //! Deliberately absent: adding endpoints while the api runs.
 
+mod admin;
+mod cleanup;
 pub mod endpoint;
-mod failing;
 mod grpc;
-mod names;
+mod health_file;
 pub mod notices;
 pub(crate) mod notify;
-mod operate;
 pub mod sender;
 pub mod signature;
 
@@ -31,43 +31,43 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use wk_config::events::{DEFAULT_ENDPOINT, MSG_NOTIFY};
-use wk_journal::{Followers, Meters, Pace, Patience, Registered, Scope, Terms};
-use wk_rpc::{CallError, ClusterData};
+use wk_journal::{BatchLimits, ConsumerConfig, Consumers, DeadLetterPolicy, FeedMetrics, Registration, TaskScope};
+use wk_rpc::{CallError, ClusterDataClient};
 
+pub use admin::RunningWebhooks;
 use endpoint::Endpoint;
-use notices::Me;
-pub use operate::RunningWebhooks;
+use notices::ProcessIdentity;
 use wk_business::config::Webhook as Config;
-use wk_business::limits::KEEP_FOR_MAX;
+use wk_business::limits::WEBHOOK_RETENTION_MAX;
 use wk_business::metrics::{ApiMetrics, EndpointMetrics};
 use wk_business::node::owners::Owners;
 
 use crate::limits::WEBHOOK_BODY_BYTES_MAX;
 
 /// Name of the journal cursors of the endpoint `default`. It is also the prefix of the cursor names of all other endpoints.
-const CONSUMER: &str = "webhook";
+const DEFAULT_CONSUMER: &str = "webhook";
 /// Name of the cursors that keep old messages in the journal, so that they can be replayed.
-const KEPT: &str = "webhook/kept";
+const REPLAY_WINDOW_CONSUMER: &str = "webhook/kept";
 
 /// Name of an endpoint's cursors.
-fn consumer(endpoint: &str) -> String {
-    if endpoint == DEFAULT_ENDPOINT { CONSUMER.to_owned() } else { format!("{CONSUMER}:{endpoint}") }
+fn consumer_name(endpoint: &str) -> String {
+    if endpoint == DEFAULT_ENDPOINT { DEFAULT_CONSUMER.to_owned() } else { format!("{DEFAULT_CONSUMER}:{endpoint}") }
 }
 
 /// Name of the cursors for an endpoint's replay.
-fn replay(endpoint: &str) -> String {
-    wk_journal::replay::cursors(&consumer(endpoint))
+fn replay_consumer_name(endpoint: &str) -> String {
+    wk_journal::replay::consumer_name(&consumer_name(endpoint))
 }
 
-/// Parts that all endpoints share.
+/// Dependencies that all endpoints share.
 #[derive(Clone)]
-pub struct Parts {
+pub struct WebhookContext {
     /// Cluster that stores dead letters and spools.
-    pub cluster: ClusterData,
+    pub cluster: ClusterDataClient,
     /// Reports the settings of the other nodes. `None`: there are none.
-    pub nodes: Option<Owners>,
+    pub owners: Option<Owners>,
     /// Cursors in the journal.
-    pub followers: Followers,
+    pub followers: Consumers,
     /// Settings.
     pub config: Config,
     /// Counters of all endpoints together.
@@ -75,57 +75,61 @@ pub struct Parts {
     /// Gauges of each endpoint.
     pub gauges: Arc<EndpointMetrics>,
     /// Identity of this process in spools and requests.
-    pub me: Me,
+    pub identity: ProcessIdentity,
     /// File that tells the next process which endpoints are failing.
-    pub failing: PathBuf,
+    pub health_file: PathBuf,
 }
 
-impl std::fmt::Debug for Parts {
+impl std::fmt::Debug for WebhookContext {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Parts").field("config", &self.config).field("me", &self.me).finish_non_exhaustive()
+        f.debug_struct("WebhookContext").field("config", &self.config).field("identity", &self.identity).finish_non_exhaustive()
     }
 }
 
-impl Parts {
-    /// Delivery settings for a replay. A replay may send messages that are older than `keep_for` of the endpoint, so a longer age is allowed.
-    fn terms_again(&self, endpoint: &Endpoint) -> Terms {
-        let mut terms = self.terms(endpoint);
-        terms.patience.keep_for = self.config.replay_for.saturating_add(KEEP_FOR_MAX);
-        terms
+impl WebhookContext {
+    /// Delivery settings for a replay. A replay may send messages that are older than `retention` of the endpoint, so a longer age is allowed.
+    fn replay_config(&self, endpoint: &Endpoint) -> ConsumerConfig {
+        let mut config = self.consumer_config(endpoint);
+        config.dead_letter_policy.retention = self.config.replay_window.saturating_add(WEBHOOK_RETENTION_MAX);
+        config
     }
 
-    fn terms(&self, endpoint: &Endpoint) -> Terms {
-        Terms {
-            pace: Pace { messages: self.config.batch_messages, bytes: WEBHOOK_BODY_BYTES_MAX, interval: self.config.push_interval },
-            patience: Patience {
-                refusals: self.config.refusals_max,
-                keep_for: endpoint.settings.keep_for,
+    fn consumer_config(&self, endpoint: &Endpoint) -> ConsumerConfig {
+        ConsumerConfig {
+            batch_limits: BatchLimits {
+                messages_max: self.config.batch_size,
+                bytes_max: WEBHOOK_BODY_BYTES_MAX,
+                linger: self.config.push_interval,
+            },
+            dead_letter_policy: DeadLetterPolicy {
+                refusals_max: self.config.refusals_max,
+                retention: endpoint.settings.retention,
                 endpoint: endpoint.name().to_owned(),
                 event: MSG_NOTIFY.to_owned(),
             },
-            meters: Meters { pending: self.metrics.webhook_pending.clone(), unreadable: self.metrics.webhook_poison.clone() },
+            metrics: FeedMetrics { pending: self.metrics.webhook_pending.clone(), unreadable: self.metrics.webhook_poison.clone() },
         }
     }
 }
 
 /// An endpoint that is registered with the journal.
-struct Ready {
+struct RegisteredEndpoint {
     endpoint: Arc<Endpoint>,
     /// `None`: the endpoint does not want messages.
-    live: Option<Registered>,
+    live: Option<Registration>,
     /// A replay that an earlier process did not finish.
-    replay: Option<Registered>,
+    replay: Option<Registration>,
 }
 
 /// Endpoints that are registered with the journal and ready to run.
-pub struct Prepared {
-    parts: Parts,
-    endpoints: Vec<Ready>,
+pub struct PreparedWebhooks {
+    ctx: WebhookContext,
+    endpoints: Vec<RegisteredEndpoint>,
 }
 
-impl std::fmt::Debug for Prepared {
+impl std::fmt::Debug for PreparedWebhooks {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Prepared").field("parts", &self.parts).finish_non_exhaustive()
+        f.debug_struct("PreparedWebhooks").field("ctx", &self.ctx).finish_non_exhaustive()
     }
 }
 
@@ -133,52 +137,52 @@ impl std::fmt::Debug for Prepared {
 ///
 /// # Errors
 /// Cursors could not be loaded or saved. The caller should retry.
-pub async fn prepare(parts: &Parts, endpoints: &[Arc<Endpoint>]) -> Result<Prepared, CallError> {
-    let followers = &parts.followers;
-    let mut ready = Vec::with_capacity(endpoints.len());
+pub async fn prepare(ctx: &WebhookContext, endpoints: &[Arc<Endpoint>]) -> Result<PreparedWebhooks, CallError> {
+    let followers = &ctx.followers;
+    let mut registered = Vec::with_capacity(endpoints.len());
     for endpoint in endpoints {
-        let (consumer, replay) = (consumer(endpoint.name()), replay(endpoint.name()));
-        let (live, replay) = if endpoint.settings.notify || endpoint.settings.updated {
-            (Some(followers.register(&consumer).await?), followers.unfinished(&replay).await?)
+        let (consumer, replay) = (consumer_name(endpoint.name()), replay_consumer_name(endpoint.name()));
+        let (live, replay) = if endpoint.settings.wants_notify || endpoint.settings.wants_updated {
+            (Some(followers.register(&consumer).await?), followers.unfinished_replay(&replay).await?)
         } else {
             unregister(followers, &consumer).await?;
             unregister(followers, &replay).await?;
             (None, None)
         };
-        ready.push(Ready { endpoint: Arc::clone(endpoint), live, replay });
+        registered.push(RegisteredEndpoint { endpoint: Arc::clone(endpoint), live, replay });
     }
     if endpoints.iter().all(|endpoint| endpoint.name() != DEFAULT_ENDPOINT) {
-        unregister(followers, CONSUMER).await?;
-        unregister(followers, &replay(DEFAULT_ENDPOINT)).await?;
+        unregister(followers, DEFAULT_CONSUMER).await?;
+        unregister(followers, &replay_consumer_name(DEFAULT_ENDPOINT)).await?;
     }
-    if parts.config.replay_for == Duration::ZERO || ready.iter().all(|ready| ready.live.is_none()) {
-        unregister(followers, KEPT).await?;
+    if ctx.config.replay_window == Duration::ZERO || registered.iter().all(|registered| registered.live.is_none()) {
+        unregister(followers, REPLAY_WINDOW_CONSUMER).await?;
     }
-    Ok(Prepared { parts: parts.clone(), endpoints: ready })
+    Ok(PreparedWebhooks { ctx: ctx.clone(), endpoints: registered })
 }
 
-async fn unregister(followers: &Followers, consumer: &str) -> Result<(), CallError> {
-    let cursors = followers.remove(consumer).await?;
+async fn unregister(consumers: &Consumers, consumer: &str) -> Result<(), CallError> {
+    let cursors = consumers.remove(consumer).await?;
     if cursors > 0 {
         tracing::info!(consumer, cursors, "webhooks are off: their cursors are removed");
     }
     Ok(())
 }
 
-impl Prepared {
+impl PreparedWebhooks {
     /// Runs every endpoint until `stop`. Messages that are not confirmed by then stay in the journal for the next process.
     pub fn start(self, tasks: &TaskTracker, stop: &CancellationToken) -> Arc<RunningWebhooks> {
-        let Self { parts, endpoints } = self;
-        let settling = names::settle(parts.clone());
-        let stopped = stop.clone();
-        tasks.spawn(async move { stopped.run_until_cancelled(settling).await });
-        if parts.config.replay_for > Duration::ZERO && endpoints.iter().any(|ready| ready.live.is_some()) {
-            let followers = parts.followers.clone();
-            let time = parts.config.replay_for;
-            let stopped = stop.clone();
-            tasks.spawn(async move { followers.keep(KEPT, time, &stopped).await });
+        let Self { ctx, endpoints } = self;
+        let cleanup = cleanup::run(ctx.clone());
+        let task_stop = stop.clone();
+        tasks.spawn(async move { task_stop.run_until_cancelled(cleanup).await });
+        if ctx.config.replay_window > Duration::ZERO && endpoints.iter().any(|registered| registered.live.is_some()) {
+            let followers = ctx.followers.clone();
+            let window = ctx.config.replay_window;
+            let task_stop = stop.clone();
+            tasks.spawn(async move { followers.retain_for(REPLAY_WINDOW_CONSUMER, window, &task_stop).await });
         }
-        RunningWebhooks::start(parts, endpoints, Scope { tasks: tasks.clone(), stop: stop.clone() })
+        RunningWebhooks::start(ctx, endpoints, TaskScope { tasks: tasks.clone(), stop: stop.clone() })
     }
 }
 

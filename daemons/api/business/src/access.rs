@@ -5,68 +5,72 @@ use prost::Message as _;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::query::Of;
 use wk_rpc::CallError;
-use wk_token::{Keys, Login, Refusal};
-use wk_types::channel::{CMD_SUFFIX, Source, addressee, internal_id, person_peer, source};
-use wk_types::permission::{self, Facts, Info, Question};
+use wk_token::{Login, Refusal, UserTokenKeys};
+use wk_types::channel::{CMD_SUFFIX, Recipients, addressee, internal_id, person_peer, recipients};
+use wk_types::permission::{self, ChannelFlags, PermissionData, PermissionQuery};
 use wk_types::{ChannelKey, ChannelType, DeviceFlag, Reason};
 
-use crate::bars::check_uid;
-use crate::channels::Target;
-use crate::conversations::{NOT_READ, answers, row_query};
+use crate::channels::ChannelTarget;
+use crate::conversations::{READ_FAILED, conversation_query, lookup_all};
 use crate::dto::Conversation;
-use crate::error::{ApiError, Code, internal};
-use crate::history::{reference, strict_log};
-use crate::limits::QUERIES_PAGE;
+use crate::error::{ApiError, Code, internal_error};
+use crate::history::{channel_ref, resolve_log_strict};
+use crate::limits::QUERIES_PER_LOOKUP;
 use crate::node::{Node, NodeError};
-use crate::text::{same, unix_ms};
+use crate::restrictions::check_uid;
+use crate::text::{constant_time_eq, unix_ms};
 
-const NOT_THE_TOKEN: &str = "this is not the token of this user: log in again";
+const INVALID_TOKEN: &str = "this is not the token of this user: log in again";
 
 /// A channel as one reader sees it: without the messages that this reader has deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct View {
+pub struct ChannelView {
     pub channel: ChannelKey,
     /// Messages up to this sequence are hidden, because the reader has deleted them. 0: none.
-    pub deleted: u32,
+    pub deleted_seq: u32,
 }
 
 /// Converts a failed call to the rest of the node into [`Code::Unavailable`], which tells the client to retry.
-pub(crate) fn unavailable(text: &'static str) -> impl Fn(NodeError) -> ApiError {
-    move |err| ApiError::Coded(Code::Unavailable, internal(text, &err).to_string().into())
+pub(crate) fn to_unavailable(text: &'static str) -> impl Fn(NodeError) -> ApiError {
+    move |err| ApiError::Coded(Code::Unavailable, internal_error(text, &err).to_string().into())
 }
 
-/// Checks that the token belongs to this user, and that the user is not banned. The token is either stored, or signed with one of the `keys`.
+/// Checks that the token belongs to this user, and that the user is not banned. The token is either stored, or signed with one of the `user_token_keys`.
 ///
 /// # Errors
 /// [`Code::Unauthorized`], [`Code::Banned`] or [`Code::Unavailable`].
-pub async fn check_user(node: &dyn Node, uid: &str, token: &str, keys: &Keys) -> Result<(), ApiError> {
-    let refused = || ApiError::Coded(Code::Unauthorized, NOT_THE_TOKEN.into());
+pub async fn authenticate_user(node: &dyn Node, uid: &str, token: &str, user_token_keys: &UserTokenKeys) -> Result<(), ApiError> {
+    let unauthorized = || ApiError::Coded(Code::Unauthorized, INVALID_TOKEN.into());
     if check_uid(uid).is_err() || token.is_empty() {
-        return Err(refused());
+        return Err(unauthorized());
     }
-    let row = |table: pb::Table, sub| pb::Query { of: Some(Of::Row(pb::RowKey { table: table.into(), id: uid.to_owned(), sub })) };
-    let bans = row(pb::Table::ChannelInfo, ChannelType::PERSON.0.into());
-    let queries = [bans].into_iter().chain(DeviceFlag::STANDARD.map(|flag| row(pb::Table::Device, flag.0.into()))).collect();
-    let mut found = answers(node, queries).await.map_err(unavailable(NOT_READ))?.into_iter().map(|answer| answer.value.unwrap_or_default());
-    let bans = pb::ChannelInfoRow::decode(&*found.next().unwrap_or_default());
+    let row_query = |table: pb::Table, sub| pb::Query { of: Some(Of::Row(pb::RowKey { table: table.into(), id: uid.to_owned(), sub })) };
+    let ban_row = row_query(pb::Table::ChannelInfo, ChannelType::PERSON.0.into());
+    let queries = [ban_row].into_iter().chain(DeviceFlag::STANDARD.map(|flag| row_query(pb::Table::Device, flag.0.into()))).collect();
+    let mut found = lookup_all(node, queries)
+        .await
+        .map_err(to_unavailable(READ_FAILED))?
+        .into_iter()
+        .map(|response| response.value.unwrap_or_default());
+    let ban_row = pb::ChannelInfoRow::decode(&*found.next().unwrap_or_default());
     let now_ms = unix_ms();
     // Always compare with all tokens, so that the response time reveals nothing about them.
-    let (mut is_own, mut cause) = (false, Refusal::Flag);
-    for (flag, row) in DeviceFlag::STANDARD.into_iter().zip(found) {
-        let Ok(pb::DeviceRow { token: stored, quit_ms, .. }) = pb::DeviceRow::decode(&*row) else { continue };
-        let signed = keys.level(token, &Login { uid, flag, quit_ms, now_ms });
+    let (mut is_valid, mut cause) = (false, Refusal::FlagMismatch);
+    for (flag, row_query) in DeviceFlag::STANDARD.into_iter().zip(found) {
+        let Ok(pb::DeviceRow { token: stored, quit_ms, .. }) = pb::DeviceRow::decode(&*row_query) else { continue };
+        let signature_check = user_token_keys.verify_login(token, &Login { uid, flag, signed_out_ms: quit_ms, now_ms });
         // A signed token is for one device class, and the check for that class has the cause.
-        cause = signed.err().filter(|refusal| *refusal != Refusal::Flag).unwrap_or(cause);
-        is_own |= signed.is_ok() | (same(stored.as_bytes(), token.as_bytes()) && !stored.is_empty());
+        cause = signature_check.err().filter(|refusal| *refusal != Refusal::FlagMismatch).unwrap_or(cause);
+        is_valid |= signature_check.is_ok() | (constant_time_eq(stored.as_bytes(), token.as_bytes()) && !stored.is_empty());
     }
-    if !is_own && keys.may_have_signed(token) {
+    if !is_valid && user_token_keys.may_have_signed(token) {
         cause.log(uid);
-        return Err(ApiError::Coded(Code::Unauthorized, format!("{NOT_THE_TOKEN} ({cause})").into()));
+        return Err(ApiError::Coded(Code::Unauthorized, format!("{INVALID_TOKEN} ({cause})").into()));
     }
-    if !is_own {
-        return Err(refused());
+    if !is_valid {
+        return Err(unauthorized());
     }
-    let is_banned = bans.map_err(|_| unavailable(NOT_READ)(CallError::Mismatch.into()))?.at(now_ms).ban;
+    let is_banned = ban_row.map_err(|_| to_unavailable(READ_FAILED)(CallError::Mismatch.into()))?.without_expired(now_ms).ban;
     if is_banned { Err(ApiError::Coded(Code::Banned, "this user is banned".into())) } else { Ok(()) }
 }
 
@@ -75,62 +79,67 @@ pub async fn check_user(node: &dyn Node, uid: &str, token: &str, keys: &Keys) ->
 ///
 /// # Errors
 /// [`Code::NotAMember`], also for a channel that does not exist, or [`Code::Unavailable`]. Status 400 for an invalid id.
-pub async fn view(node: &dyn Node, uid: &str, channel_id: &str, channel_type: u8) -> Result<View, ApiError> {
-    let kind = strict_log(uid, channel_id, channel_type)?.kind;
+pub async fn authorize_read(node: &dyn Node, uid: &str, channel_id: &str, channel_type: u8) -> Result<ChannelView, ApiError> {
+    let kind = resolve_log_strict(uid, channel_id, channel_type)?.kind;
     let channel = ChannelKey::new(internal_id(kind, channel_id, uid), kind);
-    let refused = || ApiError::Coded(Code::NotAMember, "you are not in this channel".into());
+    let not_a_member = || ApiError::Coded(Code::NotAMember, "you are not in this channel".into());
     if channel.is_cmd() || channel_id.ends_with(CMD_SUFFIX) {
-        return Err(refused());
+        return Err(not_a_member());
     }
-    let conversation = answers(node, vec![row_query(uid, &channel)]);
-    let reader = receives(node, uid, std::slice::from_ref(&channel), true);
-    let (found, may_read) = tokio::try_join!(conversation, reader).map_err(unavailable(NOT_READ))?;
+    let conversation = lookup_all(node, vec![conversation_query(uid, &channel)]);
+    let is_receiver = is_receiver_of(node, uid, std::slice::from_ref(&channel), true);
+    let (found, may_read) = tokio::try_join!(conversation, is_receiver).map_err(to_unavailable(READ_FAILED))?;
     if may_read.first() != Some(&true) {
-        return Err(refused());
+        return Err(not_a_member());
     }
-    let deleted = found.into_iter().next().and_then(|answer| answer.conversation).map_or(0, |row| row.deleted);
-    Ok(View { channel, deleted })
+    let deleted_seq = found.into_iter().next().and_then(|response| response.conversation).map_or(0, |row| row.deleted);
+    Ok(ChannelView { channel, deleted_seq })
 }
 
-/// Removes conversations with channels that the user may not read, see [`view`]. A stored conversation does not prove that the user is a member.
+/// Removes conversations with channels that the user may not read, see [`authorize_read`]. A stored conversation does not prove that the user is a member.
 ///
 /// # Errors
 /// [`Code::Unavailable`].
-pub async fn readable(node: &dyn Node, uid: &str, mut found: Vec<Conversation>) -> Result<Vec<Conversation>, ApiError> {
-    let channel = |conversation: &Conversation| {
+pub async fn retain_readable(node: &dyn Node, uid: &str, mut conversations: Vec<Conversation>) -> Result<Vec<Conversation>, ApiError> {
+    let to_channel_key = |conversation: &Conversation| {
         let kind = ChannelType(conversation.channel_type);
         ChannelKey::new(internal_id(kind, &conversation.channel_id, uid), kind)
     };
-    let channels: Vec<ChannelKey> = found.iter().map(channel).collect();
-    let mut may_read = receives(node, uid, &channels, true).await.map_err(unavailable(NOT_READ))?.into_iter();
-    found.retain(|_| may_read.next() == Some(true));
-    Ok(found)
+    let channels: Vec<ChannelKey> = conversations.iter().map(to_channel_key).collect();
+    let mut may_read = is_receiver_of(node, uid, &channels, true).await.map_err(to_unavailable(READ_FAILED))?.into_iter();
+    conversations.retain(|_| may_read.next() == Some(true));
+    Ok(conversations)
 }
 
-/// Returns for each channel whether the user is one of its receivers. With `heeds_deny`, users on the deny list are not receivers. Set it for
+/// Returns for each channel whether the user is one of its receivers. With `apply_denylist`, users on the deny list are not receivers. Set it for
 /// messages, but not for commands, because denied users still receive commands.
-pub(crate) async fn receives(node: &dyn Node, uid: &str, channels: &[ChannelKey], heeds_deny: bool) -> Result<Vec<bool>, NodeError> {
+pub(crate) async fn is_receiver_of(
+    node: &dyn Node,
+    uid: &str,
+    channels: &[ChannelKey],
+    apply_denylist: bool,
+) -> Result<Vec<bool>, NodeError> {
     let contains = |channel: &ChannelKey, list: pb::List| {
-        let list = Some(pb::ListKey { list: list.into(), channel: Some(reference(channel)) });
+        let list = Some(pb::ListKey { list: list.into(), channel: Some(channel_ref(channel)) });
         pb::Query { of: Some(Of::Contains(pb::MemberKey { list, member: uid.to_owned() })) }
     };
-    let mut all = Vec::with_capacity(channels.len());
-    for some in channels.chunks(QUERIES_PAGE / 2) {
+    let mut results = Vec::with_capacity(channels.len());
+    for chunk in channels.chunks(QUERIES_PER_LOOKUP / 2) {
         let mut queries = Vec::new();
-        for channel in some.iter().filter(|channel| matches!(source(channel.kind, &channel.id), Source::Members(_))) {
+        for channel in chunk.iter().filter(|channel| matches!(recipients(channel.kind, &channel.id), Recipients::Members(_))) {
             queries.extend([pb::List::Deny, pb::List::Subscribers].map(|list| contains(channel, list)));
         }
-        let found = if queries.is_empty() { Vec::new() } else { answers(node, queries).await? };
-        let mut listed = found.into_iter().map(|answer| answer.number > 0);
-        all.extend(some.iter().map(|channel| match source(channel.kind, &channel.id) {
-            Source::Fixed(uids) => uids.contains(&uid),
-            Source::Members(named) => {
-                let (is_denied, is_member) = (listed.next() == Some(true), listed.next() == Some(true));
-                !(heeds_deny && is_denied) && (named == Some(uid) || is_member)
+        let found = if queries.is_empty() { Vec::new() } else { lookup_all(node, queries).await? };
+        let mut in_list = found.into_iter().map(|response| response.number > 0);
+        results.extend(chunk.iter().map(|channel| match recipients(channel.kind, &channel.id) {
+            Recipients::Fixed(uids) => uids.contains(&uid),
+            Recipients::Members(embedded_uid) => {
+                let (is_denied, is_member) = (in_list.next() == Some(true), in_list.next() == Some(true));
+                !(apply_denylist && is_denied) && (embedded_uid == Some(uid) || is_member)
             }
         }));
     }
-    Ok(all)
+    Ok(results)
 }
 
 /// Checks that the user may write to a channel now, by the rules for a SEND (`docs/protocol/semantics.md` §4). Edits need this check too, because
@@ -138,48 +147,48 @@ pub(crate) async fn receives(node: &dyn Node, uid: &str, channels: &[ChannelKey]
 ///
 /// # Errors
 /// [`Code::MayNotWrite`] or [`Code::Unavailable`].
-pub async fn check_writer(node: &dyn Node, uid: &str, channel: &ChannelKey, person_allow_on: bool) -> Result<(), ApiError> {
+pub async fn authorize_write(node: &dyn Node, uid: &str, channel: &ChannelKey, person_allow_on: bool) -> Result<(), ApiError> {
     let peer = if channel.kind == ChannelType::PERSON { person_peer(&channel.id, uid) } else { None };
     // In a personal chat, the lists of the receiver apply.
-    let owner = Target::of_channel(peer.unwrap_or(&channel.id), channel.kind.0);
+    let list_owner = ChannelTarget::new_unvalidated(peer.unwrap_or(&channel.id), channel.kind.0);
     let addressee = addressee(channel.kind, &channel.id, uid).unwrap_or(uid);
-    let row = |id: &str, kind: ChannelType| Of::Row(Target::of_channel(id, kind.0).row());
+    let row = |id: &str, kind: ChannelType| Of::Row(ChannelTarget::new_unvalidated(id, kind.0).row_key());
     let contains = |list: pb::ListKey, member: &str| Of::Contains(pb::MemberKey { list: Some(list), member: member.to_owned() });
     let queries = [
         row(uid, ChannelType::PERSON),
         row(&channel.id, channel.kind),
-        contains(Target::GLOBAL.list(pb::List::SystemUids), uid),
-        contains(Target::GLOBAL.list(pb::List::SystemUids), peer.unwrap_or(uid)),
-        contains(owner.list(pb::List::Deny), uid),
-        contains(Target::of_channel(addressee, ChannelType::PERSON.0).list(pb::List::Deny), uid),
-        contains(owner.list(pb::List::Subscribers), uid),
-        contains(owner.list(pb::List::Allow), uid),
-        Of::Count(owner.list(pb::List::Allow)),
+        contains(ChannelTarget::GLOBAL.list_key(pb::List::SystemUids), uid),
+        contains(ChannelTarget::GLOBAL.list_key(pb::List::SystemUids), peer.unwrap_or(uid)),
+        contains(list_owner.list_key(pb::List::Deny), uid),
+        contains(ChannelTarget::new_unvalidated(addressee, ChannelType::PERSON.0).list_key(pb::List::Deny), uid),
+        contains(list_owner.list_key(pb::List::Subscribers), uid),
+        contains(list_owner.list_key(pb::List::Allow), uid),
+        Of::Count(list_owner.list_key(pb::List::Allow)),
     ];
-    let found = answers(node, queries.map(|of| pb::Query { of: Some(of) }).into()).await.map_err(unavailable(NOT_READ))?;
-    let unreadable = || unavailable(NOT_READ)(CallError::Mismatch.into());
-    let [user, info, sender, receiver, denied, blocked, member, allowed, allow_any] =
-        <[pb::Answer; 9]>::try_from(found).map_err(|_| unreadable())?;
+    let found = lookup_all(node, queries.map(|target| pb::Query { of: Some(target) }).into()).await.map_err(to_unavailable(READ_FAILED))?;
+    let decode_error = || to_unavailable(READ_FAILED)(CallError::Mismatch.into());
+    let [user, info, sender, receiver, denied, blocked_by_addressee, member, allowed, has_allow_list] =
+        <[pb::Answer; 9]>::try_from(found).map_err(|_| decode_error())?;
     let now_ms = unix_ms();
-    let state = |answer: pb::Answer| {
-        let row = pb::ChannelInfoRow::decode(&*answer.value.unwrap_or_default()).map_err(|_| unreadable())?;
-        Ok::<_, ApiError>(row.at(now_ms))
+    let decode_info = |response: pb::Answer| {
+        let row = pb::ChannelInfoRow::decode(&*response.value.unwrap_or_default()).map_err(|_| decode_error())?;
+        Ok::<_, ApiError>(row.without_expired(now_ms))
     };
-    let (is_muted, info) = (state(user)?.send_ban, state(info)?);
-    let is_there = |answer: pb::Answer| Some(answer.number > 0);
-    let facts = Facts {
-        info: Some(Info { ban: info.ban, disband: info.disband }),
-        system_sender: is_there(sender),
-        system_receiver: is_there(receiver),
-        denied: is_there(denied),
-        blocked: is_there(blocked),
-        member: is_there(member),
-        allow_any: is_there(allow_any),
-        allowed: is_there(allowed),
-        person_allow_off: !person_allow_on,
+    let (is_muted, info) = (decode_info(user)?.send_ban, decode_info(info)?);
+    let is_present = |response: pb::Answer| Some(response.number > 0);
+    let permission_data = PermissionData {
+        info: Some(ChannelFlags { ban: info.ban, disband: info.disband }),
+        system_sender: is_present(sender),
+        system_receiver: is_present(receiver),
+        denied: is_present(denied),
+        blocked_by_addressee: is_present(blocked_by_addressee),
+        member: is_present(member),
+        has_allow_list: is_present(has_allow_list),
+        allowed: is_present(allowed),
+        person_allow_list_off: !person_allow_on,
     };
-    let question = Question { kind: channel.kind, channel_id: &channel.id, from_uid: uid, system_device: false };
-    match permission::check(&question, &facts) {
+    let query = PermissionQuery { kind: channel.kind, channel_id: &channel.id, from_uid: uid, system_device: false };
+    match permission::check(&query, &permission_data) {
         Ok(Reason::SUCCESS) if !is_muted => Ok(()),
         _ => Err(ApiError::Coded(Code::MayNotWrite, "you may not write to this channel now".into())),
     }
@@ -191,28 +200,28 @@ mod tests {
     use wk_proto::cluster::v1::command::Change;
 
     use super::*;
-    use crate::conversations::delete_own;
+    use crate::conversations::delete_for_user;
     use crate::dto::MessageSync;
-    use crate::history::sync_view;
-    use crate::world::World;
+    use crate::history::sync_for_view;
+    use crate::world::FakeCluster;
 
-    fn change(routing_id: &str, change: Change) -> Vec<pb::Command> {
+    fn single_command(routing_id: &str, change: Change) -> Vec<pb::Command> {
         vec![pb::Command { routing_id: routing_id.to_owned(), change: Some(change) }]
     }
 
-    async fn put(world: &World, table: pb::Table, uid: &str, sub: u32, value: Vec<u8>) {
+    async fn put_row(cluster: &FakeCluster, table: pb::Table, uid: &str, sub: u32, value: Vec<u8>) {
         let key = Some(pb::RowKey { table: table.into(), id: uid.to_owned(), sub });
-        world.propose(change(uid, Change::Put(pb::PutRow { key, value }))).await.unwrap();
+        cluster.propose(single_command(uid, Change::Put(pb::PutRow { key, value }))).await.unwrap();
     }
 
     /// Puts a user on a list of the channel, or takes the user off it.
-    async fn list(world: &World, list: pb::List, channel: &ChannelKey, uid: &str, is_on: bool) {
-        let list = Some(pb::ListKey { list: list.into(), channel: Some(reference(channel)) });
+    async fn set_membership(cluster: &FakeCluster, list: pb::List, channel: &ChannelKey, uid: &str, is_listed: bool) {
+        let list = Some(pb::ListKey { list: list.into(), channel: Some(channel_ref(channel)) });
         let members = pb::ListChange { list, members: vec![uid.to_owned()] };
-        world.propose(change(&channel.id, if is_on { Change::Add(members) } else { Change::Remove(members) })).await.unwrap();
+        cluster.propose(single_command(&channel.id, if is_listed { Change::Add(members) } else { Change::Remove(members) })).await.unwrap();
     }
 
-    fn code<T>(result: Result<T, ApiError>) -> Option<Code> {
+    fn error_code<T>(result: Result<T, ApiError>) -> Option<Code> {
         match result {
             Err(ApiError::Coded(code, _)) => Some(code),
             Err(other) => panic!("{other}"),
@@ -221,17 +230,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_user_shows_a_token_that_holds_now() {
-        let world = World::default();
+    async fn authenticates_only_current_token_of_unbanned_user() {
+        let cluster = FakeCluster::default();
         let token = |token: &str| pb::DeviceRow { token: token.into(), ..Default::default() }.encode_to_vec();
         let ban = |until_ms| {
             let banned = Some(pb::Bar { until_ms, ..pb::Bar::default() });
             pb::ChannelInfoRow { ban: true, banned, ..Default::default() }.encode_to_vec()
         };
-        put(&world, pb::Table::Device, "ann", 0, token("phone")).await;
-        put(&world, pb::Table::Device, "ann", 2, token("pc")).await;
-        put(&world, pb::Table::Device, "ben", 1, token("")).await;
-        for (uid, shown, expected) in [
+        put_row(&cluster, pb::Table::Device, "ann", 0, token("phone")).await;
+        put_row(&cluster, pb::Table::Device, "ann", 2, token("pc")).await;
+        put_row(&cluster, pb::Table::Device, "ben", 1, token("")).await;
+        for (uid, presented, expected) in [
             ("ann", "phone", None),
             ("ann", "pc", None),
             ("ann", "phon", Some(Code::Unauthorized)),
@@ -241,98 +250,116 @@ mod tests {
             ("", "phone", Some(Code::Unauthorized)),
             ("a@b", "phone", Some(Code::Unauthorized)),
         ] {
-            assert_eq!(code(check_user(&world, uid, shown, &Keys::default()).await), expected, "{uid:?} {shown:?}");
+            assert_eq!(
+                error_code(authenticate_user(&cluster, uid, presented, &UserTokenKeys::default()).await),
+                expected,
+                "{uid:?} {presented:?}"
+            );
         }
-        put(&world, pb::Table::Device, "ann", 0, token("new")).await;
-        assert_eq!(code(check_user(&world, "ann", "phone", &Keys::default()).await), Some(Code::Unauthorized), "it was replaced");
-        put(&world, pb::Table::ChannelInfo, "ann", 1, ban(0)).await;
-        assert_eq!(code(check_user(&world, "ann", "pc", &Keys::default()).await), Some(Code::Banned));
+        put_row(&cluster, pb::Table::Device, "ann", 0, token("new")).await;
         assert_eq!(
-            code(check_user(&world, "ann", "phone", &Keys::default()).await),
+            error_code(authenticate_user(&cluster, "ann", "phone", &UserTokenKeys::default()).await),
+            Some(Code::Unauthorized),
+            "it was replaced"
+        );
+        put_row(&cluster, pb::Table::ChannelInfo, "ann", 1, ban(0)).await;
+        assert_eq!(error_code(authenticate_user(&cluster, "ann", "pc", &UserTokenKeys::default()).await), Some(Code::Banned));
+        assert_eq!(
+            error_code(authenticate_user(&cluster, "ann", "phone", &UserTokenKeys::default()).await),
             Some(Code::Unauthorized),
             "strangers do not learn of the ban"
         );
-        put(&world, pb::Table::ChannelInfo, "ann", 1, ban(1)).await;
-        assert_eq!(code(check_user(&world, "ann", "pc", &Keys::default()).await), None, "the ban is over");
+        put_row(&cluster, pb::Table::ChannelInfo, "ann", 1, ban(1)).await;
+        assert_eq!(error_code(authenticate_user(&cluster, "ann", "pc", &UserTokenKeys::default()).await), None, "the ban is over");
     }
 
     #[tokio::test]
-    async fn a_signed_token_counts_until_its_device_is_signed_out() {
+    async fn signed_token_is_valid_until_device_signs_out() {
         const SECRET: &str = "0123456789abcdef0123456789abcdef";
         let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, SECRET.as_bytes());
         let token = wk_token::sign(&key, &serde_json::json!({"sub": "ann", "exp": 4_102_444_800_u64, "iat": 1000, "flag": 2}));
-        let (world, keys) = (World::default(), Keys::new([SECRET]));
-        let refused = async |uid: &str, keys: &Keys| code(check_user(&world, uid, &token, keys).await);
-        assert_eq!(refused("ann", &keys).await, None);
-        assert_eq!(refused("ben", &keys).await, Some(Code::Unauthorized));
-        assert_eq!(refused("ann", &Keys::default()).await, Some(Code::Unauthorized));
+        let (cluster, user_token_keys) = (FakeCluster::default(), UserTokenKeys::new([SECRET]));
+        let auth_error =
+            async |uid: &str, user_token_keys: &UserTokenKeys| error_code(authenticate_user(&cluster, uid, &token, user_token_keys).await);
+        assert_eq!(auth_error("ann", &user_token_keys).await, None);
+        assert_eq!(auth_error("ben", &user_token_keys).await, Some(Code::Unauthorized));
+        assert_eq!(auth_error("ann", &UserTokenKeys::default()).await, Some(Code::Unauthorized));
         for flag in 0..3 {
-            assert_eq!(refused("ann", &keys).await, None);
+            assert_eq!(auth_error("ann", &user_token_keys).await, None);
             let quit = pb::DeviceRow { quit_ms: 1_000_001, ..Default::default() };
-            put(&world, pb::Table::Device, "ann", flag, quit.encode_to_vec()).await;
+            put_row(&cluster, pb::Table::Device, "ann", flag, quit.encode_to_vec()).await;
         }
-        assert_eq!(refused("ann", &keys).await, Some(Code::Unauthorized));
+        assert_eq!(auth_error("ann", &user_token_keys).await, Some(Code::Unauthorized));
     }
 
     #[tokio::test]
-    async fn who_gets_the_messages_of_a_channel_may_read_it() {
-        let world = World::default();
-        let may = async |uid: &str, id: &str, kind: u8| code(view(&world, uid, id, kind).await).is_none();
+    async fn only_receivers_may_read_a_channel() {
+        let cluster = FakeCluster::default();
+        let can_read = async |uid: &str, id: &str, kind: u8| error_code(authorize_read(&cluster, uid, id, kind).await).is_none();
         // Personal and agent channels: the two users in the id may read, regardless of the lists.
-        let pair = view(&world, "ann", "ben", 1).await.unwrap().channel;
-        assert_eq!(pair, view(&world, "ben", "ann", 1).await.unwrap().channel);
-        assert!(!may("eve", &pair.id, 1).await && !may("ann", &pair.id, 1).await && !may("ann", "ben____cmd", 1).await);
-        list(&world, pb::List::Deny, &ChannelKey::new("ben", ChannelType::PERSON), "ann", true).await;
-        assert!(may("ann", "ben", 1).await, "a blocked user still reads the old messages");
-        assert_eq!(&*view(&world, "ann", "bot", 11).await.unwrap().channel.id, "ann@bot");
-        assert!(may("ann", "ann@bot", 11).await && may("bot", "ann@bot", 11).await && !may("eve", "ann@bot", 11).await);
+        let person_channel = authorize_read(&cluster, "ann", "ben", 1).await.unwrap().channel;
+        assert_eq!(person_channel, authorize_read(&cluster, "ben", "ann", 1).await.unwrap().channel);
+        assert!(
+            !can_read("eve", &person_channel.id, 1).await
+                && !can_read("ann", &person_channel.id, 1).await
+                && !can_read("ann", "ben____cmd", 1).await
+        );
+        set_membership(&cluster, pb::List::Deny, &ChannelKey::new("ben", ChannelType::PERSON), "ann", true).await;
+        assert!(can_read("ann", "ben", 1).await, "a blocked user still reads the old messages");
+        assert_eq!(&*authorize_read(&cluster, "ann", "bot", 11).await.unwrap().channel.id, "ann@bot");
+        assert!(can_read("ann", "ann@bot", 11).await && can_read("bot", "ann@bot", 11).await && !can_read("eve", "ann@bot", 11).await);
         for kind in (2..=12).filter(|kind| *kind != 11) {
-            let (id, named) = match kind {
+            let (id, embedded_uid) = match kind {
                 3 => ("vic|shop", Some("vic")),
                 10 => ("vic", Some("vic")),
                 5 => ("town@news", None),
                 _ => ("room", None),
             };
             let channel = ChannelKey::new(id, ChannelType(kind));
-            assert!(!may("ann", id, kind).await, "{kind}: a stranger, or a channel that does not exist");
-            assert_eq!(may("vic", id, kind).await, named.is_some(), "{kind}");
-            list(&world, pb::List::Subscribers, &channel, "ann", true).await;
-            assert!(may("ann", id, kind).await && !may("eve", id, kind).await, "{kind}");
-            assert!(!may("ann", &format!("{id}____cmd"), kind).await, "{kind}: its commands");
-            list(&world, pb::List::Deny, &channel, "ann", true).await;
-            assert!(!may("ann", id, kind).await, "{kind}: denied");
-            list(&world, pb::List::Deny, &channel, "ann", false).await;
-            list(&world, pb::List::Subscribers, &channel, "ann", false).await;
-            assert!(!may("ann", id, kind).await, "{kind}: removed");
+            assert!(!can_read("ann", id, kind).await, "{kind}: a stranger, or a channel that does not exist");
+            assert_eq!(can_read("vic", id, kind).await, embedded_uid.is_some(), "{kind}");
+            set_membership(&cluster, pb::List::Subscribers, &channel, "ann", true).await;
+            assert!(can_read("ann", id, kind).await && !can_read("eve", id, kind).await, "{kind}");
+            assert!(!can_read("ann", &format!("{id}____cmd"), kind).await, "{kind}: its commands");
+            set_membership(&cluster, pb::List::Deny, &channel, "ann", true).await;
+            assert!(!can_read("ann", id, kind).await, "{kind}: denied");
+            set_membership(&cluster, pb::List::Deny, &channel, "ann", false).await;
+            set_membership(&cluster, pb::List::Subscribers, &channel, "ann", false).await;
+            assert!(!can_read("ann", id, kind).await, "{kind}: removed");
         }
-        assert!(view(&world, "ann", "", 2).await.is_err() && view(&world, "ann", "room", 0).await.is_err());
+        assert!(authorize_read(&cluster, "ann", "", 2).await.is_err() && authorize_read(&cluster, "ann", "room", 0).await.is_err());
     }
 
     #[tokio::test]
-    async fn who_may_not_write_may_not_edit() {
-        let world = World::default();
-        let room = crate::world::group("room");
+    async fn write_check_applies_lists_bans_and_mutes() {
+        let cluster = FakeCluster::default();
+        let group = crate::world::group("room");
         let ben = ChannelKey::new("ben", ChannelType::PERSON);
-        let pair = view(&world, "ann", "ben", 1).await.unwrap().channel;
-        let refused =
-            async |channel: &ChannelKey, person_allow_on| code(check_writer(&world, "ann", channel, person_allow_on).await).is_some();
-        list(&world, pb::List::Subscribers, &room, "ann", true).await;
-        assert_eq!([refused(&room, false).await, refused(&pair, false).await, refused(&pair, true).await], [false, false, true]);
-        list(&world, pb::List::Allow, &ben, "ann", true).await;
-        assert!(!refused(&pair, true).await, "on the allow list of ben");
-        list(&world, pb::List::Deny, &ben, "ann", true).await;
-        assert!(refused(&pair, false).await && !refused(&room, false).await, "blocked by ben");
-        list(&world, pb::List::Deny, &ben, "ann", false).await;
-        list(&world, pb::List::Allow, &room, "eve", true).await;
-        assert!(refused(&room, false).await, "only eve may write there");
-        list(&world, pb::List::Allow, &room, "ann", true).await;
-        assert!(!refused(&room, false).await);
-        let put_info =
-            async |id: &str, kind: u32, row: pb::ChannelInfoRow| put(&world, pb::Table::ChannelInfo, id, kind, row.encode_to_vec()).await;
+        let person_channel = authorize_read(&cluster, "ann", "ben", 1).await.unwrap().channel;
+        let is_refused = async |channel: &ChannelKey, person_allow_on| {
+            error_code(authorize_write(&cluster, "ann", channel, person_allow_on).await).is_some()
+        };
+        set_membership(&cluster, pb::List::Subscribers, &group, "ann", true).await;
+        assert_eq!(
+            [is_refused(&group, false).await, is_refused(&person_channel, false).await, is_refused(&person_channel, true).await],
+            [false, false, true]
+        );
+        set_membership(&cluster, pb::List::Allow, &ben, "ann", true).await;
+        assert!(!is_refused(&person_channel, true).await, "on the allow list of ben");
+        set_membership(&cluster, pb::List::Deny, &ben, "ann", true).await;
+        assert!(is_refused(&person_channel, false).await && !is_refused(&group, false).await, "blocked by ben");
+        set_membership(&cluster, pb::List::Deny, &ben, "ann", false).await;
+        set_membership(&cluster, pb::List::Allow, &group, "eve", true).await;
+        assert!(is_refused(&group, false).await, "only eve may write there");
+        set_membership(&cluster, pb::List::Allow, &group, "ann", true).await;
+        assert!(!is_refused(&group, false).await);
+        let put_info = async |id: &str, kind: u32, row: pb::ChannelInfoRow| {
+            put_row(&cluster, pb::Table::ChannelInfo, id, kind, row.encode_to_vec()).await
+        };
         put_info("room", 2, pb::ChannelInfoRow { disband: true, ..Default::default() }).await;
-        assert!(refused(&room, false).await && !refused(&pair, false).await, "disbanded");
+        assert!(is_refused(&group, false).await && !is_refused(&person_channel, false).await, "disbanded");
         put_info("ann", 1, pb::ChannelInfoRow { send_ban: true, ..Default::default() }).await;
-        assert!(refused(&pair, false).await, "muted");
+        assert!(is_refused(&person_channel, false).await, "muted");
     }
 
     const USERS: [&str; 3] = ["ann", "ben", "eve"];
@@ -346,50 +373,54 @@ mod tests {
         Delete(usize),
     }
 
-    fn step() -> impl Strategy<Value = Step> {
+    fn step_strategy() -> impl Strategy<Value = Step> {
         let user = 0..USERS.len();
         prop_oneof![
             4 => Just(Step::Send),
             2 => user.clone().prop_map(Step::Join),
             1 => user.clone().prop_map(Step::Leave),
-            1 => (user.clone(), any::<bool>()).prop_map(|(user, is_on)| Step::Deny(user, is_on)),
+            1 => (user.clone(), any::<bool>()).prop_map(|(user, is_listed)| Step::Deny(user, is_listed)),
             2 => user.prop_map(Step::Delete),
         ]
     }
 
     /// What a user may see of a group.
     #[derive(Debug, Clone, Copy, Default)]
-    struct Seen {
+    struct UserState {
         is_member: bool,
         is_denied: bool,
-        deleted: u64,
+        deleted_seq: u64,
     }
 
     /// Changes lists and conversations as the owner of the channel does.
-    async fn carry_out(world: &World, group: &ChannelKey, step: Step, seen: &mut [Seen; USERS.len()]) {
-        let conversation = |uid: &str, how: pb::How| {
-            world.change(uid, group, pb::ConversationChange { how: how.into(), kinds: pb::Kinds::Chat.into(), ..Default::default() });
+    async fn apply_step(cluster: &FakeCluster, group: &ChannelKey, step: Step, state: &mut [UserState; USERS.len()]) {
+        let change_conversation = |uid: &str, how: pb::How| {
+            cluster.change_conversation(
+                uid,
+                group,
+                pb::ConversationChange { how: how.into(), kinds: pb::Kinds::Chat.into(), ..Default::default() },
+            );
         };
         match step {
-            Step::Send => world.store(group, "ann"),
+            Step::Send => cluster.store_message(group, "ann"),
             Step::Join(user) => {
-                list(world, pb::List::Subscribers, group, USERS[user], true).await;
-                conversation(USERS[user], pb::How::Join);
-                (seen[user].is_member, seen[user].deleted) = (true, 0);
+                set_membership(cluster, pb::List::Subscribers, group, USERS[user], true).await;
+                change_conversation(USERS[user], pb::How::Join);
+                (state[user].is_member, state[user].deleted_seq) = (true, 0);
             }
             Step::Leave(user) => {
-                list(world, pb::List::Subscribers, group, USERS[user], false).await;
-                conversation(USERS[user], pb::How::Leave);
-                (seen[user].is_member, seen[user].deleted) = (false, 0);
+                set_membership(cluster, pb::List::Subscribers, group, USERS[user], false).await;
+                change_conversation(USERS[user], pb::How::Leave);
+                (state[user].is_member, state[user].deleted_seq) = (false, 0);
             }
-            Step::Deny(user, is_on) => {
-                list(world, pb::List::Deny, group, USERS[user], is_on).await;
-                seen[user].is_denied = is_on;
+            Step::Deny(user, is_listed) => {
+                set_membership(cluster, pb::List::Deny, group, USERS[user], is_listed).await;
+                state[user].is_denied = is_listed;
             }
             Step::Delete(user) => {
-                delete_own(world, USERS[user], group).await.unwrap();
-                if seen[user].is_member {
-                    seen[user].deleted = world.last(group).into();
+                delete_for_user(cluster, USERS[user], group).await.unwrap();
+                if state[user].is_member {
+                    state[user].deleted_seq = cluster.last_seq(group).into();
                 }
             }
         }
@@ -397,22 +428,22 @@ mod tests {
 
     proptest! {
         #[test]
-        fn members_see_what_they_have_not_deleted_and_nobody_else_sees_anything(steps in prop::collection::vec(step(), 1..40)) {
+        fn only_members_see_messages_they_have_not_deleted(steps in prop::collection::vec(step_strategy(), 1..40)) {
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
             runtime.block_on(async {
-                let world = World::default();
+                let cluster = FakeCluster::default();
                 let group = crate::world::group("g");
-                let mut seen = [Seen::default(); USERS.len()];
+                let mut state = [UserState::default(); USERS.len()];
                 for step in steps {
-                    carry_out(&world, &group, step, &mut seen).await;
-                    for (uid, seen) in USERS.into_iter().zip(seen) {
-                        let found = view(&world, uid, "g", 2).await;
-                        assert_eq!(found.is_ok(), seen.is_member && !seen.is_denied, "{uid} {seen:?}");
+                    apply_step(&cluster, &group, step, &mut state).await;
+                    for (uid, state) in USERS.into_iter().zip(state) {
+                        let found = authorize_read(&cluster, uid, "g", 2).await;
+                        assert_eq!(found.is_ok(), state.is_member && !state.is_denied, "{uid} {state:?}");
                         let Ok(view) = found else { continue };
                         let request = MessageSync { login_uid: uid.into(), channel_id: "g".into(), limit: 100, ..MessageSync::default() };
-                        let messages = sync_view(&world, request, &view).await.unwrap().messages;
-                        let expected: Vec<u64> = (seen.deleted + 1..=world.last(&group).into()).collect();
-                        assert_eq!(messages.iter().map(|message| message.message_seq).collect::<Vec<_>>(), expected, "{uid} {seen:?}");
+                        let messages = sync_for_view(&cluster, request, &view).await.unwrap().messages;
+                        let expected: Vec<u64> = (state.deleted_seq + 1..=cluster.last_seq(&group).into()).collect();
+                        assert_eq!(messages.iter().map(|message| message.message_seq).collect::<Vec<_>>(), expected, "{uid} {state:?}");
                     }
                 }
             });

@@ -1,7 +1,7 @@
-//! Actions of operators and backends, as the audit log (the *ledger*) records them. Each has a kind and values. The manager's pages show each action
-//! as a sentence (`daemons/api/manager/src/pages/sentences.rs`).
+//! Actions of operators and backends, as the audit log records them. Each has a kind and values. The manager's pages show each action
+//! as a sentence (`daemons/api/manager/src/pages/action_text.rs`).
 //!
-//! Actions are stored in files (`ledger.rs`), so never rename a kind or a value, and give each new value a default.
+//! Actions are stored in files (`audit_log.rs`), so never rename a kind or a value, and give each new value a default.
 
 use serde::{Deserialize, Serialize};
 
@@ -21,9 +21,9 @@ macro_rules! actions {
 }
 
 actions! {
-    Ban { user: User, term: Term },
+    Ban { user: User, term: RestrictionTerms },
     Unban { user: User },
-    Mute { user: User, term: Term },
+    Mute { user: User, term: RestrictionTerms },
     Unmute { user: User },
     Kick { user: User },
     LogOut { user: User, device: Device },
@@ -34,18 +34,18 @@ actions! {
     Send { channel: Channel, sender: User },
 
     MakeChannel { channel: Channel },
-    SetChannel { channel: Channel, with: With },
+    SetChannel { channel: Channel, with: Details },
     DeleteChannel { channel: Channel },
-    BanChannel { channel: Channel, term: Term },
+    BanChannel { channel: Channel, term: RestrictionTerms },
     UnbanChannel { channel: Channel },
-    AddTo { list: List, channel: Channel, users: Users },
-    RemoveFrom { list: List, channel: Channel, users: Users },
-    SetList { list: List, channel: Channel, users: Users },
-    EmptyList { list: List, channel: Channel },
-    KeepMessages { channel: Channel, with: With },
-    RecallMessage { seq: Text, sender: User, channel: Channel, id: Id },
-    DeleteMessage { seq: Text, sender: User, channel: Channel, id: Id },
-    DeleteMessages { channel: Channel, with: With },
+    AddTo { list: ListName, channel: Channel, users: Users },
+    RemoveFrom { list: ListName, channel: Channel, users: Users },
+    SetList { list: ListName, channel: Channel, users: Users },
+    EmptyList { list: ListName, channel: Channel },
+    KeepMessages { channel: Channel, with: Details },
+    RecallMessage { seq: Text, sender: User, channel: Channel, id: MessageRef },
+    DeleteMessage { seq: Text, sender: User, channel: Channel, id: MessageRef },
+    DeleteMessages { channel: Channel, with: Details },
     DeleteOldMessages { channel: Channel, days: Text },
     ReadTexts { channel: Channel },
 
@@ -53,9 +53,9 @@ actions! {
     TrySignIn { name: Text, address: Text },
     SetPassword { name: Text },
     SetOwnPassword {},
-    MakeOperator { name: Text, rights: Access },
-    ChangeOperator { name: Text, rights: Access },
-    ResetOperator { name: Text, rights: Access },
+    MakeOperator { name: Text, rights: OperatorRights },
+    ChangeOperator { name: Text, rights: OperatorRights },
+    ResetOperator { name: Text, rights: OperatorRights },
     RemoveOperator { name: Text },
 
     InstallPlugin { address: Text },
@@ -76,7 +76,7 @@ actions! {
     SetLogLevel { level: Text, process: Process },
     TakeBundle {},
     Upgrade {},
-    Scale { with: With },
+    Scale { with: Details },
     CancelOrder {},
     Restart { process: Process },
     Start { process: Process },
@@ -90,7 +90,7 @@ actions! {
     ReplaceSupervisor {},
 
     Plain { text: Text },
-    Request { path: Text, with: With },
+    Request { path: Text, with: Details },
 }
 
 /// Defines wrapper types around a string.
@@ -114,7 +114,7 @@ named! {
     /// A user. Empty: a backend, not a user.
     User;
     /// Id of a message. It is only used to find the message, so pages do not show it.
-    Id;
+    MessageRef;
     /// Id of a plugin (`plugin_no`).
     Plugin;
     /// Name of a webhook endpoint.
@@ -122,25 +122,27 @@ named! {
     /// Processes or pools, separated by commas. Empty: all of them.
     Process;
     /// Rights of an operator, as in the configuration.
-    Access;
+    OperatorRights;
     /// Other details. May be empty.
-    With;
+    Details;
     /// Name of a list of a channel: `members`, `allowed` or `denied`.
-    List;
+    ListName;
 }
 
-/// Several users. Only the first [`NAMES_MAX`] are stored by name, and `more` counts the rest.
+/// Several users. Only the first [`NAMES_MAX`] are stored by name, and `omitted` counts the rest.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Users {
-    pub named: Vec<User>,
-    pub more: usize,
+    #[serde(rename = "named")]
+    pub uids: Vec<User>,
+    #[serde(rename = "more")]
+    pub omitted: usize,
 }
 
 impl Users {
     #[must_use]
-    pub fn of(uids: &[String]) -> Self {
-        Self { named: uids.iter().take(NAMES_MAX).map(User::from).collect(), more: uids.len().saturating_sub(NAMES_MAX) }
+    pub fn from_uids(uids: &[String]) -> Self {
+        Self { uids: uids.iter().take(NAMES_MAX).map(User::from).collect(), omitted: uids.len().saturating_sub(NAMES_MAX) }
     }
 }
 
@@ -159,7 +161,7 @@ pub struct Device(pub i64);
 /// Duration and reason of a ban or mute.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Term {
+pub struct RestrictionTerms {
     /// 0: no end.
     pub seconds: u64,
     pub reason: String,

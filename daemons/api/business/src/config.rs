@@ -8,11 +8,11 @@ use std::time::Duration;
 use wk_config::Secret;
 use wk_types::NodeId;
 
-use crate::client::Proxies;
+use crate::client_info::TrustedProxies;
 
 mod webhook;
 
-pub use webhook::{Address, Endpoint, Types, Webhook};
+pub use webhook::{Address, ChannelTypeSet, Endpoint, Webhook};
 
 /// Settings of the api daemon.
 #[derive(Debug, Clone, Default)]
@@ -23,8 +23,8 @@ pub struct Config {
     pub allowed_origins: Vec<String>,
     /// `limits.messagesPerSecond`, which also limits the edits of each user. 0: no limit.
     pub messages_per_second: u32,
-    /// `mode: release`: the docs page answers 403.
-    pub release: bool,
+    /// `mode: release`: the docs page returns 403.
+    pub is_release_mode: bool,
     /// `external.tcpAddr`.
     pub tcp_addr: String,
     /// `external.wsAddr`.
@@ -35,7 +35,7 @@ pub struct Config {
     pub tls_addr: String,
     /// Set if one of the four addresses above uses the machine's IP address, which may change. The addresses are then computed again for each
     /// request.
-    pub on_machine: Option<Arc<wk_config::Config>>,
+    pub dynamic_addrs: Option<Arc<wk_config::Config>>,
     /// `intranet.tcpAddr`.
     pub intranet_tcp_addr: String,
     /// Webhooks, which send events to backends.
@@ -43,7 +43,7 @@ pub struct Config {
     /// `datasource.addr`: the backend that lists the system accounts.
     pub datasource: Option<String>,
     /// `datasource.pull`: the kinds of channel data that are fetched from this backend.
-    pub pulls: Vec<wk_config::Pull>,
+    pub datasource_pulls: Vec<wk_config::Pull>,
     /// `hooks.beforeSend`, without its secrets.
     pub before_send: wk_config::BeforeSend,
     /// `conversation.userMaxCount`: maximum number of conversations that a user sees. The ones with the newest messages are shown.
@@ -55,33 +55,33 @@ pub struct Config {
     /// Id of this node in the cluster.
     pub node: NodeId,
     /// Settings that are only shown to operators.
-    pub shown: Shown,
+    pub monitoring: MonitoringSettings,
     /// Proxies whose headers about the client are trusted.
-    pub proxies: Proxies,
+    pub proxies: TrustedProxies,
     /// Settings of the chat demo. `None`: it is off.
-    pub demo: Option<Demo>,
+    pub demo: Option<DemoConfig>,
     /// `clients`: the port for clients.
     pub clients: wk_config::Clients,
-    /// `whitelistOffOfPerson: false`: users get personal messages only from people on their own allow list.
+    /// `whitelistOffOfPerson: false`: users get personal messages only from users on their own allow list.
     pub person_allow_on: bool,
 }
 
 /// Settings of the chat demo.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Demo {
+pub struct DemoConfig {
     /// `demo.addr`.
     pub addr: SocketAddr,
     /// `demo.kill`: visitors may kill workers.
-    pub kill: bool,
+    pub allow_kill: bool,
     /// Address of the gateway's WebSocket port, as seen from this machine.
     pub gateway: SocketAddr,
     /// The gateway refuses connections without a PROXY header.
-    pub proxied: bool,
+    pub needs_proxy_header: bool,
 }
 
 /// Settings that only monitoring routes read.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Shown {
+pub struct MonitoringSettings {
     /// `external.managerAddr`.
     pub manager_addr: String,
     /// `manager.on`.
@@ -103,7 +103,7 @@ pub struct Shown {
     /// `trace.prometheusApiUrl`; empty: no charts.
     pub prometheus_url: String,
     /// Folders that the node writes to: `dataDir`, `storage.raftDir` and its logs.
-    pub written: Vec<PathBuf>,
+    pub data_dirs: Vec<PathBuf>,
     /// Folder with the programs of plugins.
     pub plugins_dir: String,
     /// `tokenAuthOn`: clients need a token.
@@ -119,7 +119,7 @@ pub struct Shown {
 pub enum ConfigError {
     /// Not an address.
     #[error("{key} {value:?} is not a host with a port")]
-    Grpc {
+    InvalidHostPort {
         /// Key.
         key: String,
         /// Its value.
@@ -127,7 +127,7 @@ pub enum ConfigError {
     },
     /// Not a URL.
     #[error("{key} {value:?} is not an http or https URL")]
-    Url {
+    InvalidUrl {
         /// Key.
         key: String,
         /// Its value.
@@ -141,56 +141,56 @@ impl Config {
     /// # Errors
     /// [`ConfigError`] when the address of a webhook or of the datasource is invalid. Starting without a webhook would silently lose events.
     pub fn new(config: &wk_config::Config) -> Result<Self, ConfigError> {
-        let machine = wk_config::machine_ip();
-        let for_clients = config.for_clients(machine);
+        let machine_ip = wk_config::machine_ip();
+        let client_addrs = config.advertised_addrs(machine_ip);
         // An address that no machine has (RFC 5737).
-        let follows = config.for_clients(Ipv4Addr::new(192, 0, 2, 1).into()) != for_clients;
-        let [tcp_addr, ws_addr, wss_addr, tls_addr] = for_clients;
+        let uses_machine_ip = config.advertised_addrs(Ipv4Addr::new(192, 0, 2, 1).into()) != client_addrs;
+        let [tcp_addr, ws_addr, wss_addr, tls_addr] = client_addrs;
         Ok(Self {
             manager_token: config.manager_token.clone(),
             allowed_origins: config.allowed_origins.clone(),
             messages_per_second: config.limits.messages_per_second,
-            release: config.mode == wk_config::Mode::Release,
+            is_release_mode: config.mode == wk_config::Mode::Release,
             tcp_addr,
             ws_addr,
             wss_addr,
             tls_addr,
-            on_machine: follows.then(|| Arc::new(config.clone())),
+            dynamic_addrs: uses_machine_ip.then(|| Arc::new(config.clone())),
             intranet_tcp_addr: config.intranet.tcp_addr.clone(),
             webhook: Webhook::new(config)?,
             datasource: Some(&config.datasource.addr)
                 .filter(|addr| !addr.is_empty())
-                .map(|addr| checked("datasource.addr", addr))
+                .map(|addr| validate_url("datasource.addr", addr))
                 .transpose()?,
-            pulls: config.datasource.pull.clone(),
+            datasource_pulls: config.datasource.pull.clone(),
             before_send: wk_config::BeforeSend { secret: Vec::new(), ..config.hooks.before_send.clone() },
             conversations_max: usize::try_from(config.conversation.user_max_count).unwrap_or(usize::MAX),
             commands_off: config.disable_cmd_message_sync,
             alerts: config.alerts.clone(),
             node: NodeId(config.cluster.node_id),
-            shown: Shown {
-                manager_addr: config.external_manager_addr(config.manager.addr.reached_at(machine)),
+            monitoring: MonitoringSettings {
+                manager_addr: config.external_manager_addr(config.manager.addr.connect_ip(machine_ip)),
                 manager_on: config.manager.on,
-                api_url: config.external_api_url(config.http_addr.reached_at(machine)),
-                cluster_addr: cluster_addr(&config.cluster, machine),
+                api_url: config.external_api_url(config.http_addr.connect_ip(machine_ip)),
+                cluster_addr: cluster_addr(&config.cluster, machine_ip),
                 slot_replicas: config.cluster.slot_replica_count,
                 channel_replicas: config.cluster.channel_replica_count,
                 manager_uid: config.manager_uid.clone(),
                 trace_on: config.logger.trace_on,
                 stress_on: config.stress,
                 prometheus_url: config.trace.prometheus_api_url.clone(),
-                written: written(config),
+                data_dirs: data_dirs(config),
                 plugins_dir: config.plugins_path().display().to_string(),
                 token_auth_on: config.token_auth_on,
                 demo_kill: config.demo.kill,
                 tag_expire: config.tag.expire,
             },
-            proxies: Proxies::of(&config.proxy_protocol.trusted),
-            demo: config.demo.on.then(|| Demo {
+            proxies: TrustedProxies::parse(&config.proxy_protocol.trusted),
+            demo: config.demo.on.then(|| DemoConfig {
                 addr: config.demo.addr.0,
-                kill: config.demo.kill,
-                gateway: SocketAddr::new(config.ws_addr.reached_at(IpAddr::V4(Ipv4Addr::LOCALHOST)), config.ws_addr.port()),
-                proxied: config.proxy_protocol.mode == wk_config::ProxyMode::Required,
+                allow_kill: config.demo.kill,
+                gateway: SocketAddr::new(config.ws_addr.connect_ip(IpAddr::V4(Ipv4Addr::LOCALHOST)), config.ws_addr.port()),
+                needs_proxy_header: config.proxy_protocol.mode == wk_config::ProxyMode::Required,
             }),
             clients: config.clients.clone(),
             person_allow_on: !config.whitelist_off_of_person,
@@ -202,40 +202,40 @@ impl Config {
     /// Whether this is `managerUID`, who logs in with `managerToken` and not with a token of a user.
     #[must_use]
     pub fn is_manager(&self, uid: &str) -> bool {
-        uid == self.shown.manager_uid && !self.manager_token.is_empty()
+        uid == self.monitoring.manager_uid && !self.manager_token.is_empty()
     }
 
     /// Returns the addresses for clients: TCP, WebSocket, WebSocket with TLS, and TCP with TLS.
-    pub fn for_clients(&self) -> [String; 4] {
-        match &self.on_machine {
-            Some(file) => file.for_clients(wk_config::machine_ip()),
+    pub fn client_addrs(&self) -> [String; 4] {
+        match &self.dynamic_addrs {
+            Some(file_config) => file_config.advertised_addrs(wk_config::machine_ip()),
             None => [&self.tcp_addr, &self.ws_addr, &self.wss_addr, &self.tls_addr].map(Clone::clone),
         }
     }
 }
 
 /// Returns the data and log folders. A folder that lies inside another one of them is left out.
-fn written(config: &wk_config::Config) -> Vec<PathBuf> {
-    [config.data_path(), config.raft_path(), config.logs_path()].into_iter().fold(Vec::new(), |mut kept, folder| {
-        if !kept.iter().any(|other| folder.starts_with(other)) {
-            kept.retain(|other: &PathBuf| !other.starts_with(&folder));
-            kept.push(folder);
+fn data_dirs(config: &wk_config::Config) -> Vec<PathBuf> {
+    [config.data_path(), config.raft_path(), config.logs_path()].into_iter().fold(Vec::new(), |mut dirs, folder| {
+        if !dirs.iter().any(|other| folder.starts_with(other)) {
+            dirs.retain(|other: &PathBuf| !other.starts_with(&folder));
+            dirs.push(folder);
         }
-        kept
+        dirs
     })
 }
 
 /// Returns the address at which other nodes reach this one.
-fn cluster_addr(config: &wk_config::Cluster, machine: IpAddr) -> String {
+fn cluster_addr(config: &wk_config::Cluster, machine_ip: IpAddr) -> String {
     match &config.server_addr {
         Some(addr) => addr.to_string(),
-        None => SocketAddr::new(config.addr.reached_at(machine), config.addr.port()).to_string(),
+        None => SocketAddr::new(config.addr.connect_ip(machine_ip), config.addr.port()).to_string(),
     }
 }
 
-pub fn checked(key: &str, value: &str) -> Result<String, ConfigError> {
-    let fits = reqwest::Url::parse(value).is_ok_and(|url| matches!(url.scheme(), "http" | "https") && url.has_host());
-    if fits { Ok(value.to_owned()) } else { Err(ConfigError::Url { key: key.to_owned(), value: value.to_owned() }) }
+pub fn validate_url(key: &str, value: &str) -> Result<String, ConfigError> {
+    let is_valid = reqwest::Url::parse(value).is_ok_and(|url| matches!(url.scheme(), "http" | "https") && url.has_host());
+    if is_valid { Ok(value.to_owned()) } else { Err(ConfigError::InvalidUrl { key: key.to_owned(), value: value.to_owned() }) }
 }
 
 #[cfg(test)]
@@ -245,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_for_clients_are_derived() {
+    fn client_addrs_are_derived_from_listen_addrs() {
         let mut config = wk_config::Config { addr: ListenAddr("127.0.0.1:5100".parse().unwrap()), ..wk_config::Config::default() };
         config.external.ws_addr = "wss://im.example.com/ws".into();
         let api = Config::new(&config).unwrap();
@@ -262,12 +262,12 @@ mod tests {
     }
 
     #[test]
-    fn clients_hear_of_a_new_address_of_the_machine() {
-        let mut file = wk_config::Config { addr: ListenAddr::any(5100), ..wk_config::Config::default() };
-        let started = Config { tcp_addr: "10.77.0.1:5100".into(), ..Config::new(&file).unwrap() };
-        assert_eq!(started.for_clients()[0], format!("{}:5100", wk_config::machine_ip()));
-        file.external.ip = "1.2.3.4".into();
-        let fixed = Config::new(&file).unwrap();
-        assert!(fixed.on_machine.is_none() && fixed.for_clients()[0] == "1.2.3.4:5100");
+    fn client_addrs_follow_the_machine_ip() {
+        let mut file_config = wk_config::Config { addr: ListenAddr::any(5100), ..wk_config::Config::default() };
+        let at_startup = Config { tcp_addr: "10.77.0.1:5100".into(), ..Config::new(&file_config).unwrap() };
+        assert_eq!(at_startup.client_addrs()[0], format!("{}:5100", wk_config::machine_ip()));
+        file_config.external.ip = "1.2.3.4".into();
+        let fixed = Config::new(&file_config).unwrap();
+        assert!(fixed.dynamic_addrs.is_none() && fixed.client_addrs()[0] == "1.2.3.4:5100");
     }
 }

@@ -1,49 +1,49 @@
-//! Requests and answers of the HTTP API, and how requests are decoded.
+//! Requests and responses of the HTTP API, and how requests are decoded.
 
-mod asked_id;
-mod bar;
-mod changes;
 mod cluster;
 mod conversation;
 pub mod decode;
+mod edits;
 mod erase;
 mod event;
 pub mod json;
-mod listed;
+mod list_entries;
 mod message;
 mod monitor;
 mod operator;
 mod plugin;
 mod reader;
 mod request;
+mod requested_id;
+mod restriction;
 mod retention;
 pub mod scan;
 pub mod strict;
 mod tag;
 
-pub use asked_id::AskedId;
-pub use bar::*;
-pub use changes::*;
 pub use cluster::*;
 pub use conversation::*;
 pub use decode::{Blob, Decode, DecodeError, FieldPath, base64, decode};
+pub use edits::*;
 pub use erase::*;
 pub use event::*;
 pub use json::Json;
-pub use listed::*;
+pub use list_entries::*;
 pub use message::{FoundMessage, Header, MessageResp};
 pub use monitor::*;
 pub use operator::*;
 pub use plugin::*;
 pub use reader::*;
 pub use request::*;
+pub use requested_id::RequestedId;
+pub use restriction::*;
 pub use retention::*;
 pub use scan::ScanError;
 pub use tag::*;
 
 use serde::Serialize;
 
-/// An answer with only a status. A refusal that is not an HTTP error has the status 404, or a reason code.
+/// A response with only a status. A refusal that is not an HTTP error has the status 404, or a reason code.
 #[derive(Debug, Clone, Copy, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct Status {
     /// 200, or the reason of the refusal.
@@ -98,7 +98,7 @@ pub struct OnlineStatus {
     pub online: u8,
 }
 
-/// Answer of `/message/send`.
+/// Response of `/message/send`.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct Sent {
     /// Always 200.
@@ -122,7 +122,7 @@ pub struct SentMessage {
     pub reason: Option<u8>,
 }
 
-/// Answer of `/message/sendbatch`.
+/// Response of `/message/sendbatch`.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct SentBatch {
     /// Users the message was not sent to.
@@ -131,7 +131,7 @@ pub struct SentBatch {
     pub reason: Vec<String>,
 }
 
-/// Answer of `/channel/messagesync`.
+/// Response of `/channel/messagesync`.
 #[derive(Debug, Clone, Default, Serialize, utoipa::ToSchema)]
 pub struct SyncedMessages {
     /// Copied from the request.
@@ -144,7 +144,7 @@ pub struct SyncedMessages {
     pub messages: Vec<MessageResp>,
 }
 
-/// Answer of `/channel/max_message_seq`.
+/// Response of `/channel/max_message_seq`.
 #[derive(Debug, Clone, Copy, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct MaxSeq {
     /// 0 for a channel without a log.

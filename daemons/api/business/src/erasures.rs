@@ -1,4 +1,4 @@
-//! Erases people, one after the other, and keeps a proof of each in a file in `<data>/api/erased`. A request only queues an erasure, which then runs
+//! Erases users, one after the other, and keeps a proof of each in a file in `<data>/api/erased`. A request only queues an erasure, which then runs
 //! in the background. After a restart, the next process continues at the same bucket.
 
 use std::collections::BTreeMap;
@@ -19,69 +19,76 @@ use wk_types::limits::SEND_DEADLINE;
 use wk_types::{BUCKETS, SYSTEM_UID};
 
 use crate::actions::Action;
-use crate::bars::check_uid;
-use crate::cluster::Sources;
+use crate::audit_log::{AuditLog, BACKEND};
+use crate::cluster::Services;
 use crate::config::Config;
-use crate::conversations::Turns;
+use crate::conversations::ReadPermits;
 use crate::dto::Erased;
-use crate::erase::{self, Gone};
+use crate::erasure_steps::{self, DeletedCounts};
 use crate::error::ApiError;
-use crate::ledger::{BACKEND, Ledger};
 use crate::limits::REQUEST_DEADLINE;
 use crate::node::monitor::Monitor;
 use crate::node::{Node, NodeError};
-use crate::saved;
+use crate::restrictions::check_uid;
+use crate::state_file;
 use crate::text::{hex, unix_ms};
 
-/// Pause after a failure, and while the previous process still runs.
-const AGAIN: Duration = Duration::from_secs(1);
-/// A request for an erasure is answered within this time, even if the work goes on.
-const ANSWERED_WITHIN: Duration = Duration::from_secs(20);
-const _: () = assert!(ANSWERED_WITHIN.as_secs() < REQUEST_DEADLINE.as_secs(), "it is answered before it is given up");
+/// Delay after a failure, and while the previous process still runs.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// A request for an erasure gets its response within this time, even if the work goes on.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+const _: () = assert!(RESPONSE_TIMEOUT.as_secs() < REQUEST_DEADLINE.as_secs(), "it is answered before it is given up");
 
 /// State and result of one erasure.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Record {
+pub struct ErasureRecord {
     pub uid: String,
     /// Name of the operator who asked for it. Empty: a backend asked.
-    pub by: String,
+    #[serde(rename = "by")]
+    pub requested_by: String,
     /// Time of the request. Unit: ms since 1970.
-    pub(crate) asked_ms: i64,
+    #[serde(rename = "asked_ms")]
+    pub(crate) requested_ms: i64,
     /// Time of the end. 0: not finished. Unit: ms since 1970.
     pub(crate) done_ms: i64,
     /// Number of buckets that were searched.
-    pub looked: u16,
+    #[serde(rename = "looked")]
+    pub buckets_scanned: u16,
     /// Number of removed items, in all runs.
-    pub gone: Gone,
+    #[serde(rename = "gone")]
+    pub deleted: DeletedCounts,
     /// A process ended during the work, so its last removals are not counted.
     pub interrupted: bool,
-    is_begun: bool,
+    #[serde(rename = "is_begun")]
+    has_started: bool,
     /// Start of the work. Messages written since then are searched once more at the end. Unit: ms since 1970.
-    begun_ms: i64,
-    /// A ban or mute of the person was kept.
-    pub(crate) is_barred: bool,
+    #[serde(rename = "begun_ms")]
+    started_ms: i64,
+    /// A ban or mute of the user was kept.
+    #[serde(rename = "is_barred")]
+    pub(crate) is_restricted: bool,
     /// Time of the newest backup when the work ended. 0: none is known. Unit: ms since 1970.
     pub backup_ms: i64,
 }
 
 /// The parts of the node that an erasure uses.
 #[derive(Clone)]
-pub struct Tools {
+pub struct ErasureServices {
     pub node: Arc<dyn Node>,
     pub monitor: Arc<dyn Monitor>,
     pub config: Arc<Config>,
-    pub turns: Turns,
-    pub ledger: Ledger,
+    pub permits: ReadPermits,
+    pub audit_log: AuditLog,
 }
 
-impl std::fmt::Debug for Tools {
+impl std::fmt::Debug for ErasureServices {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Tools").finish_non_exhaustive()
+        f.debug_struct("ErasureServices").finish_non_exhaustive()
     }
 }
 
-/// Failed attempts for each person since this process started.
+/// Failed attempts for each user since this process started.
 type Failures = BTreeMap<String, u32>;
 
 /// All erasures of this node. Clones share them.
@@ -92,39 +99,46 @@ pub struct Erasures(Arc<Inner>);
 struct Inner {
     folder: PathBuf,
     /// Held while a request looks for a record and creates one.
-    asking: Mutex<()>,
+    enqueue_lock: Mutex<()>,
     wake: Notify,
     /// Notifies waiting requests of each step.
-    steps: watch::Sender<()>,
+    progress: watch::Sender<()>,
 }
 
 impl Erasures {
     /// Opens the erasures in a data folder.
-    pub fn of(data: &std::path::Path) -> Self {
-        let folder = data.join("api").join("erased");
-        Self(Arc::new(Inner { folder, asking: Mutex::default(), wake: Notify::new(), steps: watch::Sender::default() }))
+    pub fn open(data_dir: &std::path::Path) -> Self {
+        let folder = data_dir.join("api").join("erased");
+        Self(Arc::new(Inner { folder, enqueue_lock: Mutex::default(), wake: Notify::new(), progress: watch::Sender::default() }))
     }
 
     fn path(&self, uid: &str) -> PathBuf {
         self.0.folder.join(format!("{}.json", hex(&digest(&SHA256, uid.as_bytes()).as_ref()[..16])))
     }
 
-    /// Returns the record of a person. This function and `ask` access files, so do not call them on an async thread.
-    pub fn find(&self, uid: &str) -> Option<Record> {
-        saved::read(&self.path(uid)).filter(|record: &Record| record.uid == uid)
+    /// Returns the record of a user. This function and `enqueue` access files, so do not call them on an async thread.
+    pub fn find(&self, uid: &str) -> Option<ErasureRecord> {
+        state_file::read(&self.path(uid)).filter(|record: &ErasureRecord| record.uid == uid)
     }
 
-    /// Queues the erasure of a person. If the person was already erased, the erasure runs again, removes newer data, and adds to the counts.
-    pub fn ask(&self, uid: &str, by: &str) -> io::Result<Record> {
-        let _asking = self.0.asking.lock();
+    /// Queues the erasure of a user. If the user was already erased, the erasure runs again, removes newer data, and adds to the counts.
+    pub fn enqueue(&self, uid: &str, requested_by: &str) -> io::Result<ErasureRecord> {
+        let _guard = self.0.enqueue_lock.lock();
         let record = match self.find(uid) {
             Some(record) if record.done_ms == 0 => record,
-            known => {
-                let (old, now_ms) = (known.unwrap_or_default(), unix_ms());
-                let asked_ms = if old.asked_ms == 0 { now_ms } else { old.asked_ms };
-                let (uid, by) = (uid.to_owned(), by.to_owned());
-                let record = Record { uid, by, asked_ms, gone: old.gone, interrupted: old.interrupted, ..Record::default() };
-                saved::write(&self.path(&record.uid), &record)?;
+            existing => {
+                let (old, now_ms) = (existing.unwrap_or_default(), unix_ms());
+                let requested_ms = if old.requested_ms == 0 { now_ms } else { old.requested_ms };
+                let (uid, requested_by) = (uid.to_owned(), requested_by.to_owned());
+                let record = ErasureRecord {
+                    uid,
+                    requested_by,
+                    requested_ms,
+                    deleted: old.deleted,
+                    interrupted: old.interrupted,
+                    ..ErasureRecord::default()
+                };
+                state_file::write(&self.path(&record.uid), &record)?;
                 record
             }
         };
@@ -132,83 +146,84 @@ impl Erasures {
         Ok(record)
     }
 
-    /// `POST /user/erase`: answers when the person is erased, or after [`ANSWERED_WITHIN`].
-    pub async fn request(&self, node: &dyn Node, uid: &str, by: &str) -> Result<Erased, ApiError> {
-        self.begin(node, uid, by).await?;
-        Ok(self.proof(uid, ANSWERED_WITHIN).await)
+    /// `POST /user/erase`: responds when the user is erased, or after [`RESPONSE_TIMEOUT`].
+    pub async fn start_and_wait(&self, node: &dyn Node, uid: &str, requested_by: &str) -> Result<Erased, ApiError> {
+        self.start(node, uid, requested_by).await?;
+        Ok(self.report(uid, RESPONSE_TIMEOUT).await)
     }
 
-    /// Starts the erasure, if the uid is that of a person.
-    pub async fn begin(&self, node: &dyn Node, uid: &str, by: &str) -> Result<(), ApiError> {
+    /// Starts the erasure, unless the uid is invalid or the system account.
+    pub async fn start(&self, node: &dyn Node, uid: &str, requested_by: &str) -> Result<(), ApiError> {
         check_uid(uid)?;
         if uid == SYSTEM_UID {
-            return Err(ApiError::text("系统账号不能清除！ The system account is no person"));
+            return Err(ApiError::bad_request("系统账号不能清除！ The system account is no person"));
         }
-        if node.features() < RETENTION {
-            return Err(ApiError::text("升级后10分钟可用！ This comes 10 minutes after the upgrade, see docs/storage.md"));
+        if node.feature_level() < RETENTION {
+            return Err(ApiError::bad_request("升级后10分钟可用！ This comes 10 minutes after the upgrade, see docs/storage.md"));
         }
-        let all = self.clone();
+        let erasures = self.clone();
         let uid = uid.to_owned();
-        let by = by.to_owned();
-        let asked = spawn_blocking(move || all.ask(&uid, &by)).await.map_err(io::Error::other).and_then(|asked| asked);
-        asked.map(drop).map_err(|err| {
+        let requested_by = requested_by.to_owned();
+        let result =
+            spawn_blocking(move || erasures.enqueue(&uid, &requested_by)).await.map_err(io::Error::other).and_then(|result| result);
+        result.map(drop).map_err(|err| {
             tracing::error!(%err, "cannot save an erasure, so it is not started");
-            ApiError::text("清除用户失败！ Nothing was erased: the data folder of the api cannot be written")
+            ApiError::bad_request("清除用户失败！ Nothing was erased: the data folder of the api cannot be written")
         })
     }
 
-    /// `GET /user/erase`: returns the counts of removed items when the erasure ends, or after `most`. Without an erasure they are zero.
-    pub async fn proof(&self, uid: &str, most: Duration) -> Erased {
-        let Some(record) = self.wait(uid, most).await else {
+    /// `GET /user/erase`: returns the counts of removed items when the erasure ends, or after `timeout`. Without an erasure they are zero.
+    pub async fn report(&self, uid: &str, timeout: Duration) -> Erased {
+        let Some(record) = self.wait(uid, timeout).await else {
             return Erased { status: 200, uid: uid.to_owned(), ..Erased::default() };
         };
         Erased {
             status: 200,
             done: record.done_ms != 0,
-            asked: record.asked_ms / 1000,
+            asked: record.requested_ms / 1000,
             // Data written in the same second is erased too.
             finished: record.done_ms / 1000,
-            messages: record.gone.messages,
-            channels: record.gone.channels,
-            lists: record.gone.lists,
-            devices: record.gone.devices,
-            conversations: record.gone.conversations,
+            messages: record.deleted.messages,
+            channels: record.deleted.channels,
+            lists: record.deleted.lists,
+            devices: record.deleted.devices,
+            conversations: record.deleted.conversations,
             interrupted: record.interrupted,
-            barred: record.is_barred,
+            barred: record.is_restricted,
             last_backup: record.backup_ms / 1000,
             uid: record.uid,
         }
     }
 
-    /// Returns the record of a person when the erasure ends, or after `most`.
-    pub async fn wait(&self, uid: &str, most: Duration) -> Option<Record> {
-        let (until, mut steps) = (Instant::now() + most, self.0.steps.subscribe());
+    /// Returns the record of a user when the erasure ends, or after `timeout`.
+    pub async fn wait(&self, uid: &str, timeout: Duration) -> Option<ErasureRecord> {
+        let (deadline, mut progress) = (Instant::now() + timeout, self.0.progress.subscribe());
         loop {
-            let (all, name) = (self.clone(), uid.to_owned());
-            let record = spawn_blocking(move || all.find(&name)).await.ok()??;
-            if record.done_ms != 0 || !matches!(timeout_at(until, steps.changed()).await, Ok(Ok(()))) {
+            let (erasures, name) = (self.clone(), uid.to_owned());
+            let record = spawn_blocking(move || erasures.find(&name)).await.ok()??;
+            if record.done_ms != 0 || !matches!(timeout_at(deadline, progress.changed()).await, Ok(Ok(()))) {
                 return Some(record);
             }
         }
     }
 
     /// Runs the queued erasures. Never returns. Cancel-safe: each step is idempotent.
-    pub async fn run(self, tools: Tools) {
-        let _turn = self.turn().await;
+    pub async fn run(self, services: ErasureServices) {
+        let _lock = self.lock_folder().await;
         let mut failures = Failures::new();
         loop {
-            let (all, failed) = (self.clone(), failures.clone());
-            match spawn_blocking(move || all.next(&failed)).await.ok().flatten() {
+            let (erasures, failed) = (self.clone(), failures.clone());
+            match spawn_blocking(move || erasures.next_pending(&failed)).await.ok().flatten() {
                 None => self.0.wake.notified().await,
                 Some(mut record) => {
                     // An erasure that has begun, but has not failed in this process, was interrupted in the previous process.
-                    record.interrupted |= record.is_begun && !failures.contains_key(&record.uid);
+                    record.interrupted |= record.has_started && !failures.contains_key(&record.uid);
                     let uid = record.uid.clone();
-                    if let Err(err) = Box::pin(self.erase(&tools, record)).await {
+                    if let Err(err) = Box::pin(self.erase(&services, record)).await {
                         *failures.entry(uid).or_default() += 1;
                         let cause = std::error::Error::source(&err).map(ToString::to_string);
                         tracing::warn!(%err, cause, "an erasure failed and will be retried");
-                        sleep(AGAIN).await;
+                        sleep(RETRY_DELAY).await;
                     } else {
                         failures.remove(&uid);
                     }
@@ -218,7 +233,7 @@ impl Erasures {
     }
 
     /// Waits until the previous process has ended, because two processes would count the same removals twice.
-    async fn turn(&self) -> Option<File> {
+    async fn lock_folder(&self) -> Option<File> {
         loop {
             let folder = self.0.folder.clone();
             let lock = move || {
@@ -230,63 +245,65 @@ impl Erasures {
             if let Ok(Ok(file)) = spawn_blocking(lock).await {
                 return Some(file);
             }
-            sleep(AGAIN).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
     /// Returns the erasure that has waited for longest. Erasures with fewer failures come first, so that a failing erasure does not delay the others.
-    fn next(&self, failures: &Failures) -> Option<Record> {
+    fn next_pending(&self, failures: &Failures) -> Option<ErasureRecord> {
         let files = fs::read_dir(&self.0.folder).ok()?.filter_map(|file| Some(file.ok()?.path()));
-        let records =
-            files.filter(|path| path.extension().is_some_and(|end| end == "json")).filter_map(|path| saved::read::<Record>(&path));
+        let records = files
+            .filter(|path| path.extension().is_some_and(|extension| extension == "json"))
+            .filter_map(|path| state_file::read::<ErasureRecord>(&path));
         records
             .filter(|record| record.done_ms == 0 && !record.uid.is_empty())
-            .min_by_key(|record| (failures.get(&record.uid).copied(), record.asked_ms))
+            .min_by_key(|record| (failures.get(&record.uid).copied(), record.requested_ms))
     }
 
-    async fn erase(&self, tools: &Tools, mut record: Record) -> Result<(), NodeError> {
-        let from = Sources { monitor: &*tools.monitor, node: &*tools.node, config: &tools.config, turns: &tools.turns };
+    async fn erase(&self, services: &ErasureServices, mut record: ErasureRecord) -> Result<(), NodeError> {
+        let context = Services { monitor: &*services.monitor, node: &*services.node, config: &services.config, permits: &services.permits };
         let uid = record.uid.clone();
-        record.is_begun = true;
-        if record.begun_ms == 0 {
-            record.begun_ms = unix_ms();
+        record.has_started = true;
+        if record.started_ms == 0 {
+            record.started_ms = unix_ms();
         }
         self.save(&record).await;
-        let was_online = erase::disconnect(from, &uid).await?;
-        let settled = Instant::now() + if was_online { SEND_DEADLINE } else { Duration::ZERO };
-        while record.looked < BUCKETS {
-            let before = record.gone;
-            let outcome = Box::pin(erase::in_bucket(from, &uid, record.looked, &mut record.gone)).await;
+        let was_online = erasure_steps::disconnect(context, &uid).await?;
+        let settle_deadline = Instant::now() + if was_online { SEND_DEADLINE } else { Duration::ZERO };
+        while record.buckets_scanned < BUCKETS {
+            let before = record.deleted;
+            let outcome = Box::pin(erasure_steps::erase_in_bucket(context, &uid, record.buckets_scanned, &mut record.deleted)).await;
             // Removals before a failure are counted too.
-            record.looked += u16::from(outcome.is_ok());
-            if record.gone != before || record.looked.is_multiple_of(64) {
+            record.buckets_scanned += u16::from(outcome.is_ok());
+            if record.deleted != before || record.buckets_scanned.is_multiple_of(64) {
                 self.save(&record).await;
             }
             outcome?;
         }
         // By now, messages that the apps sent before they were disconnected are stored, or never will be.
-        sleep_until(settled).await;
-        let is_barred = Box::pin(erase::end(from, &uid, record.begun_ms, &mut record.gone)).await;
-        if is_barred.is_err() {
+        sleep_until(settle_deadline).await;
+        let is_restricted = Box::pin(erasure_steps::finish(context, &uid, record.started_ms, &mut record.deleted)).await;
+        if is_restricted.is_err() {
             self.save(&record).await;
         }
-        record.is_barred = is_barred?;
-        record.backup_ms = from.monitor.groups().await.map_or(0, |status| i64::try_from(status.backup_ms).unwrap_or(0));
+        record.is_restricted = is_restricted?;
+        record.backup_ms = context.monitor.raft_groups().await.map_or(0, |status| i64::try_from(status.backup_ms).unwrap_or(0));
         record.done_ms = unix_ms();
         self.save(&record).await;
-        let Gone { messages, lists, devices, conversations, .. } = record.gone;
+        let DeletedCounts { messages, lists, devices, conversations, .. } = record.deleted;
         let result = format!("messages: {messages}, lists: {lists}, devices: {devices}, conversations: {conversations}");
-        let (ledger, by) = (tools.ledger.clone(), if record.by.is_empty() { BACKEND.to_owned() } else { record.by });
-        drop(spawn_blocking(move || ledger.note(&by, &Action::Erased { user: uid.into() }, &result)).await);
+        let (audit_log, requested_by) =
+            (services.audit_log.clone(), if record.requested_by.is_empty() { BACKEND.to_owned() } else { record.requested_by });
+        drop(spawn_blocking(move || audit_log.record(&requested_by, &Action::Erased { user: uid.into() }, &result)).await);
         Ok(())
     }
 
-    async fn save(&self, record: &Record) {
+    async fn save(&self, record: &ErasureRecord) {
         let (path, record) = (self.path(&record.uid), record.clone());
-        if let Ok(Err(err)) = spawn_blocking(move || saved::write(&path, &record)).await {
+        if let Ok(Err(err)) = spawn_blocking(move || state_file::write(&path, &record)).await {
             tracing::warn!(%err, "cannot save the progress of an erasure: a restart will repeat some work");
         }
-        self.0.steps.send_replace(());
+        self.0.progress.send_replace(());
     }
 }
 
@@ -295,23 +312,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_person_is_asked_for_by_the_exact_name_and_counted_once() {
-        let data = tempfile::tempdir().unwrap();
-        let all = Erasures::of(data.path());
-        let next = || all.next(&Failures::new());
-        assert_eq!((next(), all.find("ann")), (None, None));
-        let first = all.ask("ann", "clerk").unwrap();
-        assert_eq!((all.find("Ann"), all.find("ann ")), (None, None));
+    fn enqueue_matches_exact_uid_and_is_idempotent() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let erasures = Erasures::open(data_dir.path());
+        let next = || erasures.next_pending(&Failures::new());
+        assert_eq!((next(), erasures.find("ann")), (None, None));
+        let first = erasures.enqueue("ann", "clerk").unwrap();
+        assert_eq!((erasures.find("Ann"), erasures.find("ann ")), (None, None));
         // A repeated request returns the same record.
-        assert_eq!(all.ask("ann", "another").unwrap(), first);
-        let gone = Gone { messages: 7, ..Gone::default() };
-        saved::write(&all.path("ann"), &Record { done_ms: 9, looked: BUCKETS, gone, is_begun: true, ..first.clone() }).unwrap();
+        assert_eq!(erasures.enqueue("ann", "another").unwrap(), first);
+        let deleted = DeletedCounts { messages: 7, ..DeletedCounts::default() };
+        state_file::write(
+            &erasures.path("ann"),
+            &ErasureRecord { done_ms: 9, buckets_scanned: BUCKETS, deleted, has_started: true, ..first.clone() },
+        )
+        .unwrap();
         assert_eq!(next(), None);
-        let again = Erasures::of(data.path()).ask("ann", "").unwrap();
-        assert_eq!((again.gone, again.looked, again.asked_ms, again.done_ms), (gone, 0, first.asked_ms, 0));
-        assert_eq!(next(), Some(again));
+        let restarted = Erasures::open(data_dir.path()).enqueue("ann", "").unwrap();
+        assert_eq!(
+            (restarted.deleted, restarted.buckets_scanned, restarted.requested_ms, restarted.done_ms),
+            (deleted, 0, first.requested_ms, 0)
+        );
+        assert_eq!(next(), Some(restarted));
         // An erasure that fails does not delay the others.
-        let other = all.ask("bob", "").unwrap();
-        assert_eq!(all.next(&Failures::from([("ann".to_owned(), 1)])), Some(other));
+        let other = erasures.enqueue("bob", "").unwrap();
+        assert_eq!(erasures.next_pending(&Failures::from([("ann".to_owned(), 1)])), Some(other));
     }
 }

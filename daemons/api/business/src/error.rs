@@ -1,4 +1,4 @@
-//! The error type of all HTTP answers (`docs/protocol/http.md` §2.1).
+//! The error type of all HTTP responses (`docs/protocol/http.md` §2.1).
 
 mod hint;
 
@@ -10,12 +10,12 @@ use serde::Serialize;
 
 use crate::dto::DecodeError;
 use crate::limits::RETRY_AFTER_S;
+use crate::memory_budget;
 use crate::node::NodeError;
-use crate::room;
 
-/// Marks an answer whose request was carried out, even if the status is an error. This is needed because plugins choose their own statuses.
+/// Marks a response whose request was carried out, even if the status is an error. This is needed because plugins choose their own statuses.
 #[derive(Debug, Clone, Copy)]
-pub struct CarriedOut;
+pub struct Executed;
 
 const FORBIDDEN: &str = "没有权限";
 
@@ -36,7 +36,7 @@ pub enum ApiError {
     Unavailable(&'static str),
     /// 502: the request was passed to another node, and its outcome is unknown.
     #[error("{0}")]
-    Unknown(&'static str),
+    OutcomeUnknown(&'static str),
     /// An error with a machine-readable code.
     #[error("{1}")]
     Coded(Code, Cow<'static, str>),
@@ -76,7 +76,7 @@ pub enum Code {
 }
 
 impl Code {
-    fn named(self) -> (StatusCode, &'static str) {
+    fn status_and_name(self) -> (StatusCode, &'static str) {
         match self {
             Self::InvalidRequest => (StatusCode::BAD_REQUEST, "invalid_request"),
             Self::Unauthorized => (StatusCode::UNAUTHORIZED, "unauthorized"),
@@ -98,13 +98,13 @@ impl Code {
 
 impl ApiError {
     /// 400 with a fixed text.
-    pub fn text(text: &'static str) -> Self {
+    pub fn bad_request(text: &'static str) -> Self {
         Self::Refused(Cow::Borrowed(text))
     }
 
     /// Adds [`Code::InvalidRequest`] to an error. For checks that are shared with routes without codes.
     #[must_use]
-    pub fn coded(self) -> Self {
+    pub fn with_code(self) -> Self {
         match self {
             Self::Refused(text) => Self::Coded(Code::InvalidRequest, text),
             other => other,
@@ -121,7 +121,7 @@ pub const DISK_FULL: &str = "服务器磁盘空间不足，未保存！ The disk
 /// Logs the failure and returns a text without internal details.
 ///
 /// COMPAT: backends get 400. Clients get 503, because their SDKs retry only after this status.
-pub fn internal(text: &'static str, err: &NodeError) -> ApiError {
+pub fn internal_error(text: &'static str, err: &NodeError) -> ApiError {
     let cause = std::error::Error::source(err).map(ToString::to_string);
     tracing::warn!(%err, cause, "request failed");
     let disk_full = match err {
@@ -130,7 +130,7 @@ pub fn internal(text: &'static str, err: &NodeError) -> ApiError {
         _ => false,
     };
     let text = if disk_full { DISK_FULL } else { text };
-    if room::is_for_client() { ApiError::Coded(Code::Unavailable, text.into()) } else { ApiError::text(text) }
+    if memory_budget::is_client_request() { ApiError::Coded(Code::Unavailable, text.into()) } else { ApiError::bad_request(text) }
 }
 
 impl From<DecodeError> for ApiError {
@@ -158,16 +158,16 @@ pub struct Problem<'a> {
 impl<'a> Problem<'a> {
     /// Creates a body, with a hint if there is one for the text.
     pub fn new(msg: &'a str, status: u16) -> Self {
-        Self { msg, status, hint: hint::hint(msg), code: None }
+        Self { msg, status, hint: hint::hint_for(msg), code: None }
     }
 }
 
-/// A JSON answer with the content type of the original server.
-pub fn json<T: Serialize + ?Sized>(status: StatusCode, body: &T) -> Response {
+/// A JSON response with the content type of the original server.
+pub fn json_response<T: Serialize + ?Sized>(status: StatusCode, body: &T) -> Response {
     match serde_json::to_vec(body) {
         Ok(bytes) => {
-            let kind = HeaderValue::from_static("application/json; charset=utf-8");
-            (status, [(header::CONTENT_TYPE, kind)], room::sealed(bytes)).into_response()
+            let content_type = HeaderValue::from_static("application/json; charset=utf-8");
+            (status, [(header::CONTENT_TYPE, content_type)], memory_budget::into_body(bytes)).into_response()
         }
         Err(err) => {
             tracing::error!(%err, "answer could not be encoded");
@@ -179,19 +179,19 @@ pub fn json<T: Serialize + ?Sized>(status: StatusCode, body: &T) -> Response {
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let mut code = None;
-        let (status, named, text): (_, u16, Cow<'static, str>) = match self {
+        let (status, body_status, text): (_, u16, Cow<'static, str>) = match self {
             Self::Refused(text) => (StatusCode::BAD_REQUEST, 400, text),
             Self::Forbidden => (StatusCode::BAD_REQUEST, 403, Cow::Borrowed(FORBIDDEN)),
             Self::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, 413, Cow::Borrowed("request body is too large")),
             Self::Unavailable(text) => (StatusCode::SERVICE_UNAVAILABLE, 503, Cow::Borrowed(text)),
-            Self::Unknown(text) => (StatusCode::BAD_GATEWAY, 502, Cow::Borrowed(text)),
+            Self::OutcomeUnknown(text) => (StatusCode::BAD_GATEWAY, 502, Cow::Borrowed(text)),
             Self::Coded(reason, text) => {
-                let (status, name) = reason.named();
+                let (status, name) = reason.status_and_name();
                 code = Some(name);
                 (status, status.as_u16(), text)
             }
         };
-        let mut response = json(status, &Problem { code, ..Problem::new(&text, named) });
+        let mut response = json_response(status, &Problem { code, ..Problem::new(&text, body_status) });
         if status == StatusCode::SERVICE_UNAVAILABLE {
             response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(RETRY_AFTER_S));
         }
@@ -204,13 +204,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_client_asks_again_after_a_failure() {
-        let failed = || internal(INTERNAL, &NodeError::SendFailed);
-        assert_eq!(failed(), ApiError::text(INTERNAL));
+    async fn internal_error_is_retryable_only_for_clients() {
+        let error = || internal_error(INTERNAL, &NodeError::SendFailed);
+        assert_eq!(error(), ApiError::bad_request(INTERNAL));
         let for_client = async {
-            room::for_client("ann");
-            failed()
+            memory_budget::use_client_budget("ann");
+            error()
         };
-        assert_eq!(room::scope(for_client).await, ApiError::Coded(Code::Unavailable, INTERNAL.into()));
+        assert_eq!(memory_budget::scope(for_client).await, ApiError::Coded(Code::Unavailable, INTERNAL.into()));
     }
 }

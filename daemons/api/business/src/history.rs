@@ -1,25 +1,25 @@
 //! Reads the messages of a channel (`docs/protocol/semantics.md` §8).
 
-use wk_link::record::Stored;
+use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::CallError;
 use wk_types::channel::person_channel_id;
 use wk_types::limits::ID_BYTES_MAX;
 use wk_types::{ChannelKey, ChannelType};
 
-use crate::access::View;
+use crate::access::ChannelView;
 use crate::dto::{MessageResp, MessageSync, SyncedMessages};
-use crate::error::{ApiError, internal};
-use crate::events::view::{fill, streams};
+use crate::error::{ApiError, internal_error};
+use crate::events::view::{fill_stream_state, stream_messages};
 use crate::limits::{READ_PAGE_MESSAGES, SYNC_LIMIT_MAX};
 use crate::node::{Node, NodeError};
-use crate::{beginnings, room};
+use crate::{history_start, memory_budget};
 
 const READ_FAILED: &str = "获取消息失败！";
 
 /// A range of a log to read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Range {
+struct SeqRange {
     /// First sequence, at least 1.
     first: u64,
     /// Last sequence, inclusive; 0: up to the end.
@@ -27,53 +27,53 @@ struct Range {
     /// At least 1.
     limit: u64,
     /// Return the newest messages of the range, not the oldest.
-    newest: bool,
+    from_newest: bool,
 }
 
-impl Range {
-    /// Removes the messages up to `end` from the range. `None`: nothing is left.
-    fn behind(self, end: u32) -> Option<Self> {
-        let first = self.first.max(u64::from(end) + 1);
-        (end == 0 || self.last == 0 || first <= self.last).then_some(Self { first, ..self })
+impl SeqRange {
+    /// Removes the messages up to `hidden_seq` from the range. `None`: nothing is left.
+    fn after(self, hidden_seq: u32) -> Option<Self> {
+        let first = self.first.max(u64::from(hidden_seq) + 1);
+        (hidden_seq == 0 || self.last == 0 || first <= self.last).then_some(Self { first, ..self })
     }
 }
 
 /// The page that a request asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct HistoryRange {
+struct PageQuery {
     start: u64,
     end: u64,
     /// Requested limit, at most [`SYNC_LIMIT_MAX`]. The meaning of 0 depends on the mode.
     limit: i64,
-    up: bool,
+    ascending: bool,
 }
 
-impl HistoryRange {
-    fn of(request: &MessageSync) -> Self {
+impl PageQuery {
+    fn from_request(request: &MessageSync) -> Self {
         let limit = request.limit.min(i64::try_from(SYNC_LIMIT_MAX).unwrap_or(i64::MAX));
-        Self { start: request.start_message_seq, end: request.end_message_seq, limit, up: request.pull_mode == 1 }
+        Self { start: request.start_message_seq, end: request.end_message_seq, limit, ascending: request.pull_mode == 1 }
     }
 
     /// Range to read. `None`: the page is empty.
-    fn range(self) -> Option<Range> {
-        let (first, last, newest) = if self.start == 0 && self.end == 0 {
+    fn to_range(self) -> Option<SeqRange> {
+        let (first, last, from_newest) = if self.start == 0 && self.end == 0 {
             (1, 0, true)
-        } else if self.up {
+        } else if self.ascending {
             (self.start.max(1), self.end.saturating_sub(1), false)
         } else {
             // Messages up to `start` that are newer than `end`.
             (self.end.saturating_add(1), self.start, true)
         };
-        let is_open = last == 0 && self.end == 0;
-        if first > last && !is_open {
+        let is_unbounded = last == 0 && self.end == 0;
+        if first > last && !is_unbounded {
             return None;
         }
         match u64::try_from(self.limit) {
             // COMPAT: a negative limit gives the oldest message of the range.
-            Err(_) => Some(Range { first, last, limit: 1, newest: false }),
-            Ok(0) if newest => None,
-            Ok(0) => Some(Range { first, last, limit: SYNC_LIMIT_MAX, newest }),
-            Ok(limit) => Some(Range { first, last, limit, newest }),
+            Err(_) => Some(SeqRange { first, last, limit: 1, from_newest: false }),
+            Ok(0) if from_newest => None,
+            Ok(0) => Some(SeqRange { first, last, limit: SYNC_LIMIT_MAX, from_newest }),
+            Ok(limit) => Some(SeqRange { first, last, limit, from_newest }),
         }
     }
 
@@ -81,133 +81,139 @@ impl HistoryRange {
     /// whether there are messages before the gap. The second continues after the requested range, in reading direction.
     ///
     /// COMPAT: the SDK for iOS sends such a request to fill the gap between two messages that it has. It treats
-    /// an answer without new messages as the end of the history.
-    fn beyond(self, range: Range, messages: &[MessageResp]) -> Option<(Range, Range)> {
+    /// a response without new messages as the end of the history.
+    fn ranges_around_gap(self, range: SeqRange, messages: &[MessageResp]) -> Option<(SeqRange, SeqRange)> {
         let [found] = messages else { return None };
         let is_wide = self.limit > 1 && range.last.saturating_sub(range.first) >= range.limit;
-        let (end, limit) = (if range.newest { range.first } else { range.last }, range.limit - 1);
+        let (end, limit) = (if range.from_newest { range.first } else { range.last }, range.limit - 1);
         if !is_wide || self.end == 0 || range.first == 1 || found.message_seq != end {
             return None;
         }
-        let below = Range { first: 1, last: range.first - 1, limit, newest: true };
-        let above = Range { first: range.last.saturating_add(1), last: 0, limit, newest: false };
-        Some(if range.newest { (Range { limit: 1, ..above }, below) } else { (Range { limit: 1, ..below }, above) })
+        let below = SeqRange { first: 1, last: range.first - 1, limit, from_newest: true };
+        let above = SeqRange { first: range.last.saturating_add(1), last: 0, limit, from_newest: false };
+        Some(if range.from_newest { (SeqRange { limit: 1, ..above }, below) } else { (SeqRange { limit: 1, ..below }, above) })
     }
 
     /// COMPAT: true means that there may be more messages. It is also true for a page that is exactly full, and for a request without a limit.
-    fn more(self, messages: usize) -> bool {
-        i64::try_from(messages).unwrap_or(i64::MAX) >= self.limit
+    fn has_more(self, message_count: usize) -> bool {
+        i64::try_from(message_count).unwrap_or(i64::MAX) >= self.limit
     }
 }
 
 /// `POST /channel/messagesync`.
 pub async fn sync(node: &dyn Node, request: MessageSync) -> Result<SyncedMessages, ApiError> {
     if request.channel_id.trim().is_empty() {
-        return Err(ApiError::text(ID_EMPTY_LOUD));
+        return Err(ApiError::bad_request(ID_EMPTY_EXCLAIMED));
     }
     if request.login_uid.trim().is_empty() {
-        return Err(ApiError::text(LOGIN_EMPTY_LOUD));
+        return Err(ApiError::bad_request(LOGIN_EMPTY_EXCLAIMED));
     }
     let kind = ChannelType(request.channel_type);
-    let channel = log_of(&request.channel_id, kind, &request.login_uid);
-    sync_view(node, request, &View { channel, deleted: 0 }).await
+    let channel = log_key(&request.channel_id, kind, &request.login_uid);
+    sync_for_view(node, request, &ChannelView { channel, deleted_seq: 0 }).await
 }
 
 /// Like [`sync`], without the messages that the reader has deleted.
-pub async fn sync_view(node: &dyn Node, request: MessageSync, View { channel, deleted }: &View) -> Result<SyncedMessages, ApiError> {
-    let page = HistoryRange::of(&request);
+pub async fn sync_for_view(
+    node: &dyn Node,
+    request: MessageSync,
+    ChannelView { channel, deleted_seq }: &ChannelView,
+) -> Result<SyncedMessages, ApiError> {
+    let page = PageQuery::from_request(&request);
     let read = async {
-        // Read both in parallel. For most users `end` is 0, so the page need not be read again.
-        let end = beginnings::of_one(node, &request.login_uid, channel);
-        match tokio::join!(end, read_page(node, channel, page, *deleted)) {
-            (Ok(end), whole) if end <= *deleted => whole,
-            (end, _) => read_page(node, channel, page, end?).await,
+        // Read both in parallel. For most users `hidden_seq` is 0, so the page need not be read again.
+        let hidden_seq = history_start::hidden_seq(node, &request.login_uid, channel);
+        match tokio::join!(hidden_seq, read_page(node, channel, page, *deleted_seq)) {
+            (Ok(hidden_seq), result) if hidden_seq <= *deleted_seq => result,
+            (hidden_seq, _) => read_page(node, channel, page, hidden_seq?).await,
         }
     };
-    let (mut messages, cut) = read.await.map_err(|err| internal(READ_FAILED, &err))?;
-    fill(node, streams(channel, &mut messages).collect(), &request.event_summary_mode).await.map_err(|err| internal(READ_FAILED, &err))?;
+    let (mut messages, is_truncated) = read.await.map_err(|err| internal_error(READ_FAILED, &err))?;
+    fill_stream_state(node, stream_messages(channel, &mut messages).collect(), &request.event_summary_mode)
+        .await
+        .map_err(|err| internal_error(READ_FAILED, &err))?;
     if request.uid == request.login_uid {
-        name_as_asked(&mut messages, &request.channel_id);
+        set_channel_id(&mut messages, &request.channel_id);
     }
-    let more = cut || page.more(messages.len());
+    let more = is_truncated || page.has_more(messages.len());
     Ok(SyncedMessages { start_message_seq: page.start, end_message_seq: page.end, more: more.into(), messages })
 }
 
 /// Gives messages the channel id from the request. Without this, a message from Ann to Ben has the channel id `ben`, even when Ben reads his chat
 /// with `ann` (COMPAT). The SDK for browsers refuses such messages from version 1.4 on. Backends that use this SDK send the user in both `uid` and
 /// `login_uid`.
-pub fn name_as_asked(messages: &mut [MessageResp], channel_id: &str) {
+pub fn set_channel_id(messages: &mut [MessageResp], channel_id: &str) {
     messages.iter_mut().for_each(|message| channel_id.clone_into(&mut message.channel_id));
 }
 
-const ID_EMPTY_LOUD: &str = "channel_id不能为空！";
+const ID_EMPTY_EXCLAIMED: &str = "channel_id不能为空！";
 const ID_EMPTY: &str = "channel_id不能为空";
-const LOGIN_EMPTY_LOUD: &str = "login_uid不能为空！";
+const LOGIN_EMPTY_EXCLAIMED: &str = "login_uid不能为空！";
 const LOGIN_EMPTY: &str = "login_uid不能为空";
 
 /// `GET /channel/max_message_seq`; 0 for a channel without a log.
 pub async fn max_seq(node: &dyn Node, channel_id: &str, kind: ChannelType, login_uid: &str) -> Result<u64, ApiError> {
-    let channel = named_log(channel_id, kind, login_uid, channel_id.contains('@'))?;
-    last_seq(node, &channel).await.map_err(|err| internal(READ_FAILED, &err))
+    let channel = resolve_query_log(channel_id, kind, login_uid, channel_id.contains('@'))?;
+    last_seq(node, &channel).await.map_err(|err| internal_error(READ_FAILED, &err))
 }
 
 /// `GET /channel/last_message`; `None` for a channel without a log.
 pub async fn last_message(node: &dyn Node, channel_id: &str, kind: ChannelType, login_uid: &str) -> Result<Option<MessageResp>, ApiError> {
-    let channel = named_log(channel_id, kind, login_uid, false)?;
-    let range = Range { first: 1, last: 0, limit: 1, newest: true };
-    let read = async { read_behind(node, &channel, range, beginnings::of_one(node, login_uid, &channel).await?).await };
-    let (mut messages, _) = read.await.map_err(|err| internal(READ_FAILED, &err))?;
+    let channel = resolve_query_log(channel_id, kind, login_uid, false)?;
+    let range = SeqRange { first: 1, last: 0, limit: 1, from_newest: true };
+    let read = async { read_visible(node, &channel, range, history_start::hidden_seq(node, login_uid, &channel).await?).await };
+    let (mut messages, _) = read.await.map_err(|err| internal_error(READ_FAILED, &err))?;
     Ok(messages.pop())
 }
 
 /// Reads the oldest messages from sequence `first` on, at most `limit`.
-pub async fn oldest(node: &dyn Node, channel: &ChannelKey, first: u64, limit: usize) -> Result<Vec<MessageResp>, NodeError> {
-    let range = Range { first, last: 0, limit: u64::try_from(limit).unwrap_or(u64::MAX), newest: false };
+pub async fn read_oldest(node: &dyn Node, channel: &ChannelKey, first: u64, limit: usize) -> Result<Vec<MessageResp>, NodeError> {
+    let range = SeqRange { first, last: 0, limit: u64::try_from(limit).unwrap_or(u64::MAX), from_newest: false };
     read_range(node, channel, range).await.map(|(messages, _)| messages)
 }
 
 /// Reads the newest messages before a sequence (0: no bound), at most `limit`, in ascending order.
-pub async fn newest(node: &dyn Node, channel: &ChannelKey, before: u64, limit: u64) -> Result<Vec<MessageResp>, NodeError> {
+pub async fn read_newest(node: &dyn Node, channel: &ChannelKey, before: u64, limit: u64) -> Result<Vec<MessageResp>, NodeError> {
     if before == 1 {
         return Ok(Vec::new());
     }
-    let range = Range { first: 1, last: before.saturating_sub(1), limit, newest: true };
+    let range = SeqRange { first: 1, last: before.saturating_sub(1), limit, from_newest: true };
     read_range(node, channel, range).await.map(|(messages, _)| messages)
 }
 
 /// Returns the log that a query names. `is_internal`: the id of a person channel is already in its stored form.
-fn named_log(channel_id: &str, kind: ChannelType, login_uid: &str, is_internal: bool) -> Result<ChannelKey, ApiError> {
+fn resolve_query_log(channel_id: &str, kind: ChannelType, login_uid: &str, is_internal: bool) -> Result<ChannelKey, ApiError> {
     if channel_id.is_empty() {
-        return Err(ApiError::text(ID_EMPTY));
+        return Err(ApiError::bad_request(ID_EMPTY));
     }
     if kind == ChannelType::PERSON && !is_internal {
         if login_uid.trim().is_empty() {
-            return Err(ApiError::text(LOGIN_EMPTY));
+            return Err(ApiError::bad_request(LOGIN_EMPTY));
         }
-        return Ok(log_of(channel_id, kind, login_uid));
+        return Ok(log_key(channel_id, kind, login_uid));
     }
     Ok(ChannelKey::new(channel_id, kind))
 }
 
 /// Returns the log that a request names, for routes that the original does not have. Missing values are refused, never guessed.
-pub fn strict_log(login_uid: &str, channel_id: &str, channel_type: u8) -> Result<ChannelKey, ApiError> {
+pub fn resolve_log_strict(login_uid: &str, channel_id: &str, channel_type: u8) -> Result<ChannelKey, ApiError> {
     let kind = ChannelType(channel_type);
     if channel_id.trim().is_empty() {
-        return Err(ApiError::text(ID_EMPTY_LOUD));
+        return Err(ApiError::bad_request(ID_EMPTY_EXCLAIMED));
     }
     if kind.0 == 0 {
-        return Err(ApiError::text("channel_type不能为0"));
+        return Err(ApiError::bad_request("channel_type不能为0"));
     }
     if kind == ChannelType::PERSON && login_uid.trim().is_empty() {
-        return Err(ApiError::text(LOGIN_EMPTY_LOUD));
+        return Err(ApiError::bad_request(LOGIN_EMPTY_EXCLAIMED));
     }
     if channel_id.len().max(login_uid.len()) > 2 * ID_BYTES_MAX {
-        return Err(ApiError::text("频道ID过长！"));
+        return Err(ApiError::bad_request("频道ID过长！"));
     }
-    Ok(log_of(channel_id, kind, login_uid))
+    Ok(log_key(channel_id, kind, login_uid))
 }
 
-pub fn log_of(channel_id: &str, kind: ChannelType, login_uid: &str) -> ChannelKey {
+pub fn log_key(channel_id: &str, kind: ChannelType, login_uid: &str) -> ChannelKey {
     if kind == ChannelType::PERSON {
         ChannelKey::new(person_channel_id(login_uid, channel_id), kind)
     } else {
@@ -216,59 +222,64 @@ pub fn log_of(channel_id: &str, kind: ChannelType, login_uid: &str) -> ChannelKe
 }
 
 /// Converts a channel for requests to the cluster and the workers.
-pub fn reference(channel: &ChannelKey) -> pb::ChannelRef {
+pub fn channel_ref(channel: &ChannelKey) -> pb::ChannelRef {
     pb::ChannelRef { id: channel.id.to_string(), r#type: channel.kind.0.into() }
 }
 
 async fn last_seq(node: &dyn Node, channel: &ChannelKey) -> Result<u64, NodeError> {
-    let query = pb::Query { of: Some(pb::query::Of::LastSeq(reference(channel))) };
-    let answer = node.lookup(vec![query]).await?.pop().unwrap_or_default();
-    match answer.error {
+    let query = pb::Query { of: Some(pb::query::Of::LastSeq(channel_ref(channel))) };
+    let response = node.lookup(vec![query]).await?.pop().unwrap_or_default();
+    match response.error {
         Some(error) => Err(CallError::from(error).into()),
-        None => Ok(answer.number),
+        None => Ok(response.number),
     }
 }
 
-/// Reads the messages of a page in ascending order. Also returns whether the answer was cut. Messages up to `end` are hidden from the reader.
-async fn read_page(node: &dyn Node, channel: &ChannelKey, page: HistoryRange, end: u32) -> Result<(Vec<MessageResp>, bool), NodeError> {
-    let Some(range) = page.range() else { return Ok((Vec::new(), false)) };
-    let (messages, cut) = read_behind(node, channel, range, end).await?;
-    let Some((near, beyond)) = page.beyond(range, &messages) else { return Ok((messages, cut)) };
-    if read_behind(node, channel, near, end).await?.0.is_empty() {
+/// Reads the messages of a page in ascending order. Also returns whether the response was truncated. Messages up to `hidden_seq` are hidden from the reader.
+async fn read_page(node: &dyn Node, channel: &ChannelKey, page: PageQuery, hidden_seq: u32) -> Result<(Vec<MessageResp>, bool), NodeError> {
+    let Some(range) = page.to_range() else { return Ok((Vec::new(), false)) };
+    let (messages, is_truncated) = read_visible(node, channel, range, hidden_seq).await?;
+    let Some((before_gap, after_gap)) = page.ranges_around_gap(range, &messages) else { return Ok((messages, is_truncated)) };
+    if read_visible(node, channel, before_gap, hidden_seq).await?.0.is_empty() {
         // There is no gap: the log begins or ends there.
-        return Ok((messages, cut));
+        return Ok((messages, is_truncated));
     }
-    let (more, cut) = read_behind(node, channel, beyond, end).await?;
-    let (mut first, then) = if range.newest { (more, messages) } else { (messages, more) };
-    first.extend(then);
-    Ok((first, cut))
+    let (extra, is_truncated) = read_visible(node, channel, after_gap, hidden_seq).await?;
+    let (mut first, second) = if range.from_newest { (extra, messages) } else { (messages, extra) };
+    first.extend(second);
+    Ok((first, is_truncated))
 }
 
-async fn read_behind(node: &dyn Node, channel: &ChannelKey, range: Range, end: u32) -> Result<(Vec<MessageResp>, bool), NodeError> {
-    match range.behind(end) {
+async fn read_visible(
+    node: &dyn Node,
+    channel: &ChannelKey,
+    range: SeqRange,
+    hidden_seq: u32,
+) -> Result<(Vec<MessageResp>, bool), NodeError> {
+    match range.after(hidden_seq) {
         Some(range) => read_range(node, channel, range).await,
         None => Ok((Vec::new(), false)),
     }
 }
 
-/// Reads the messages of a range in ascending order. Also returns whether the answer was cut at [`room::bytes_max`].
+/// Reads the messages of a range in ascending order. Also returns whether the response was truncated at [`memory_budget::response_bytes_max`].
 ///
 /// Reads in pages, from the newest or from the oldest message on. If a page is too large for one reply, it is requested again with half the size.
-async fn read_range(node: &dyn Node, channel: &ChannelKey, range: Range) -> Result<(Vec<MessageResp>, bool), NodeError> {
+async fn read_range(node: &dyn Node, channel: &ChannelKey, range: SeqRange) -> Result<(Vec<MessageResp>, bool), NodeError> {
     let mut rest = range;
     let mut pages: Vec<Vec<MessageResp>> = Vec::new();
     let mut page_limit = READ_PAGE_MESSAGES;
     let mut last_seq = 0;
     let mut bytes = 0_usize;
-    let mut cut = false;
-    while rest.limit > 0 && !cut {
+    let mut is_truncated = false;
+    while rest.limit > 0 && !is_truncated {
         let limit = u32::try_from(rest.limit).unwrap_or(u32::MAX).min(page_limit);
         let first = rest.first;
         let last = rest.last;
-        let newest = rest.newest;
-        let read = || node.read(pb::ReadRequest { channel: Some(reference(channel)), first, last, limit, newest });
-        let reply = match room::read(read, |reply: &pb::ReadReply| reply.records.len()).await {
-            Err(err) if page_limit > 1 && too_large(&err) => {
+        let from_newest = rest.from_newest;
+        let read = || node.read(pb::ReadRequest { channel: Some(channel_ref(channel)), first, last, limit, newest: from_newest });
+        let reply = match memory_budget::read(read, |reply: &pb::ReadReply| reply.records.len()).await {
+            Err(err) if page_limit > 1 && is_too_large(&err) => {
                 page_limit /= 2;
                 continue;
             }
@@ -280,24 +291,24 @@ async fn read_range(node: &dyn Node, channel: &ChannelKey, range: Range) -> Resu
         let (Some(first), Some(last)) = (page.first().map(|m| m.message_seq), page.last().map(|m| m.message_seq)) else { break };
         rest.limit = rest.limit.saturating_sub(u64::try_from(page.len()).unwrap_or(u64::MAX));
         pages.push(page);
-        let done = if range.newest { first <= rest.first } else { last >= last_seq || rest.last != 0 && last >= rest.last };
+        let done = if range.from_newest { first <= rest.first } else { last >= last_seq || rest.last != 0 && last >= rest.last };
         if done {
             break;
         }
-        if range.newest {
+        if range.from_newest {
             rest.last = first - 1;
         } else {
             rest.first = last + 1;
         }
-        cut = rest.limit > 0 && bytes >= room::bytes_max();
+        is_truncated = rest.limit > 0 && bytes >= memory_budget::response_bytes_max();
     }
-    if range.newest {
+    if range.from_newest {
         pages.reverse();
     }
-    Ok((pages.into_iter().flatten().collect(), cut))
+    Ok((pages.into_iter().flatten().collect(), is_truncated))
 }
 
-fn too_large(err: &NodeError) -> bool {
+fn is_too_large(err: &NodeError) -> bool {
     matches!(err, NodeError::Cluster(call) if call.code() == pb::Code::TooLarge)
 }
 
@@ -306,11 +317,11 @@ fn too_large(err: &NodeError) -> bool {
 /// # Errors
 /// [`CallError::Mismatch`] for broken records, which must not look like an empty page.
 pub fn decode_page(channel: &ChannelKey, records: &[u8]) -> Result<Vec<MessageResp>, NodeError> {
-    let stored = Stored::read_all(records).map_err(|err| {
+    let stored_message = StoredMessage::read_all(records).map_err(|err| {
         tracing::error!(%err, ?channel, "records of a read are broken");
         CallError::Mismatch
     })?;
-    Ok(stored.iter().map(|stored| MessageResp::new(&channel.id, channel.kind, stored)).collect())
+    Ok(stored_message.iter().map(|stored_message| MessageResp::new(&channel.id, channel.kind, stored_message)).collect())
 }
 
 #[cfg(test)]

@@ -4,49 +4,49 @@
 //! | Part | What is there |
 //! |---|---|
 //! | [`sending`], [`channels`], [`users`], … | the logic of each request: what it reads and writes |
-//! | [`dto`], [`error`] | requests and answers |
+//! | [`dto`], [`error`] | requests and responses |
 //! | [`node`] | the rest of the node: cluster, owners, processes |
-//! | [`operators`], [`ledger`], [`actions`] | who may do what, and who did what |
-//! | [`erasures`] | erases people, one after the other |
-//! | [`config`], [`limits`], [`metrics`], [`threads`], [`room`] | shared by all crates of the api |
+//! | [`operators`], [`audit_log`], [`actions`] | who may do what, and who did what |
+//! | [`erasures`] | erases users, one after the other |
+//! | [`config`], [`limits`], [`metrics`], [`thread_pool`], [`memory_budget`] | shared by all crates of the api |
 
 pub mod access;
-pub mod accounts;
 pub mod actions;
-pub mod bars;
-pub mod beginnings;
-pub mod changes;
+pub mod audit_log;
 pub mod channels;
-pub mod client;
+pub mod client_info;
 pub mod cluster;
-pub mod commands;
 pub mod config;
 pub mod connections;
 pub mod conversations;
 pub mod dto;
-pub mod erase;
+pub mod edits;
+pub mod erasure_steps;
 pub mod erasures;
 pub mod error;
 pub mod events;
-pub mod fault;
+pub mod fault_injection;
 pub mod history;
-pub mod ids;
-pub mod ledger;
+pub mod history_start;
 pub mod limits;
-pub mod messages;
+pub mod memory_budget;
+pub mod message_ids;
+pub mod message_lookup;
 pub mod metrics;
 pub mod node;
+pub mod offline_commands;
 pub mod operators;
 pub mod plugins;
+pub mod restrictions;
 pub mod retention;
-pub mod room;
-pub mod saved;
 pub mod sending;
+pub mod state_file;
+pub mod system_accounts;
 pub mod tags;
 pub mod text;
-pub mod threads;
+pub mod thread_pool;
 pub mod users;
-pub mod variables;
+pub mod varz;
 #[cfg(test)]
 pub mod world;
 

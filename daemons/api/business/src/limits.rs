@@ -5,36 +5,36 @@ use std::time::Duration;
 /// Largest request body. Unit: bytes. Large enough for 100,000 members of 64 bytes, or a payload of the largest size in base64.
 pub const BODY_BYTES_MAX: usize = 8 << 20;
 /// Total memory for large request bodies and for bodies without a `Content-Length`. Above this limit, requests get a 503. Unit: bytes.
-pub const BODIES_BYTES_MAX: usize = 256 << 20;
-/// Requests in flight. Further ones are answered 503. A `/message/send` may take up to [`SEND_DEADLINE`].
+pub const BODY_BUDGET_BYTES: usize = 256 << 20;
+/// Requests in flight. Further ones get a 503. A `/message/send` may take up to [`SEND_DEADLINE`].
 pub const REQUESTS_MAX: usize = 4096;
 /// Maximum number of threads for slow requests, even if the machine has more processors.
 pub const REQUEST_THREADS_MAX: usize = 16;
 /// Like [`SYNC_BYTES_MAX`], on the port for clients. Unit: bytes.
 pub const CLIENT_SYNC_BYTES_MAX: usize = 4 << 20;
-/// Like [`ANSWERS_KIB_MAX`], for all answers on the port for clients. Unit: KiB.
-pub const CLIENT_ANSWERS_KIB_MAX: u32 = 128 << 10;
-/// Maximum number of answers of one user that count towards [`CLIENT_ANSWERS_KIB_MAX`], from their first read until they are sent. Further ones wait.
-pub const USER_LARGE_ANSWERS_MAX: usize = 2;
-/// Like [`READS_MAX`], on the port for clients.
+/// Like [`RESPONSE_BUDGET_KIB`], for all responses on the port for clients. Unit: KiB.
+pub const CLIENT_RESPONSE_BUDGET_KIB: u32 = 128 << 10;
+/// Maximum number of responses of one user that count towards [`CLIENT_RESPONSE_BUDGET_KIB`], from their first read until they are sent. Further ones wait.
+pub const USER_LARGE_RESPONSES_MAX: usize = 2;
+/// Like [`CONCURRENT_READS_MAX`], on the port for clients.
 pub const CLIENT_READS_MAX: usize = 32;
 /// Burst size of the rate limit for each client, see `CLIENT_REQUEST_EVERY`.
-pub const CLIENT_REQUESTS_AT_ONCE: u32 = 100;
-/// Timeout of a request, including the upload of its body. After the timeout, the answer is 400.
+pub const CLIENT_REQUEST_BURST: u32 = 100;
+/// Timeout of a request, including the upload of its body. After the timeout, the response is 400.
 pub const REQUEST_DEADLINE: Duration = Duration::from_secs(30);
-/// Timeout of a message accepted by `/message/send`. If it is neither stored nor refused by then, the answer is an error.
+/// Timeout of a message accepted by `/message/send`. If it is neither stored nor refused by then, the response is an error.
 pub const SEND_DEADLINE: Duration = wk_types::limits::SEND_DEADLINE;
 /// Timeout of lookups that only diagnose a problem: whether an import has closed a channel, and whether the message of an event exists.
-pub const HINT_WITHIN: Duration = Duration::from_millis(500);
+pub const DIAGNOSTIC_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout of a call to the owner of a key, retries included.
 pub const OWNER_DEADLINE: Duration = Duration::from_secs(5);
 /// Timeout of changes and lookups in the cluster, retries included.
 pub const CLUSTER_DEADLINE: Duration = Duration::from_secs(5);
-/// Pause before a retry of a change or lookup, if the cluster does not ask for a longer one.
-pub const CLUSTER_RETRY_PAUSE: Duration = Duration::from_millis(20);
-/// Pause before a retry of a call to an owner if the node table does not change in the meantime.
-pub const OWNER_RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// Users in one query for live connections. With ids of any length, query and answer stay far below [`wk_rpc::limits::MESSAGE_BYTES_MAX`].
+/// Delay before a retry of a change or lookup, if the cluster does not ask for a longer one.
+pub const CLUSTER_RETRY_DELAY: Duration = Duration::from_millis(20);
+/// Delay before a retry of a call to an owner if the node table does not change in the meantime.
+pub const OWNER_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Users in one query for live connections. With ids of any length, query and response stay far below [`wk_rpc::limits::MESSAGE_BYTES_MAX`].
 pub const ONLINE_UIDS_MAX: usize = 5000;
 /// Depth of JSON nesting; deeper bodies are refused.
 pub const JSON_DEPTH_MAX: usize = 64;
@@ -42,24 +42,24 @@ pub const JSON_DEPTH_MAX: usize = 64;
 /// size can be stored before the request times out.
 pub const JSON_VALUES_MAX: usize = 500_000;
 /// Larger bodies are parsed on other threads, so that they do not delay other requests. Unit: bytes.
-pub const BODY_BYTES_BESIDE: usize = 64 << 10;
+pub const INLINE_BODY_BYTES_MAX: usize = 64 << 10;
 /// Members in one change of a list; longer lists are written in several changes.
 pub const CHANGE_MEMBERS_MAX: usize = 2000;
 /// A request with more members than this may time out. Its retry then skips the members that are already stored.
 pub const LONG_LIST_MEMBERS: usize = 20_000;
 /// The retry of a long list skips members that were added within this time, see [`LONG_LIST_MEMBERS`].
-pub const LONG_LIST_AGAIN: Duration = Duration::from_secs(300);
+pub const LONG_LIST_RETRY_WINDOW: Duration = Duration::from_secs(300);
 /// Maximum size of the uids in one link item that carries a command to online users. Further users go into the next item. Unit: bytes.
 pub const COMMAND_RECEIVERS_BYTES: usize = 1 << 20;
 /// Messages of `/message/sendbatch` in flight.
-pub const SENDBATCH_PARALLEL: usize = 64;
-/// A `/message/sendbatch` starts no message after this time. The answer names the remaining users, and is sent before the request times out.
-pub const SENDBATCH_TIME: Duration = Duration::from_secs(20);
+pub const SENDBATCH_CONCURRENCY: usize = 64;
+/// A `/message/sendbatch` starts no message after this time. The response names the remaining users, and is sent before the request times out.
+pub const SENDBATCH_TIME_LIMIT: Duration = Duration::from_secs(20);
 const _: () =
-    assert!(SENDBATCH_TIME.as_secs() + SEND_DEADLINE.as_secs() < REQUEST_DEADLINE.as_secs(), "the last messages are settled in time");
+    assert!(SENDBATCH_TIME_LIMIT.as_secs() + SEND_DEADLINE.as_secs() < REQUEST_DEADLINE.as_secs(), "the last messages are settled in time");
 /// Largest `limit` of `/channel/messagesync`. Source: `docs/protocol/semantics.md` §8.
 pub const SYNC_LIMIT_MAX: u64 = 10_000;
-/// Edited messages in an answer of `/channel/messageupdates`: default and maximum. The SDK for browsers refuses more.
+/// Edited messages in a response of `/channel/messageupdates`: default and maximum. The SDK for browsers refuses more.
 pub const UPDATES_LIMIT: u32 = 100;
 /// See [`UPDATES_LIMIT`].
 pub const UPDATES_LIMIT_MAX: u32 = 200;
@@ -67,131 +67,131 @@ pub const UPDATES_LIMIT_MAX: u32 = 200;
 pub const REQUEST_ID_BYTES_MAX: usize = 128;
 /// Messages in one read from the cluster, so that a reply with ordinary messages stays far below [`wk_rpc::limits::MESSAGE_BYTES_MAX`].
 pub const READ_PAGE_MESSAGES: u32 = 500;
-/// Maximum size of the messages in one answer. When it is reached, a page of `/channel/messagesync` ends and sets `more`, further conversations get
+/// Maximum size of the messages in one response. When it is reached, a page of `/channel/messagesync` ends and sets `more`, further conversations get
 /// one message each, and further commands wait for the next request. Unit: bytes.
 pub const SYNC_BYTES_MAX: usize = 64 << 20;
-/// Memory budget for all answers that are being built or sent. When it is used up, only one answer at a time continues, and the others wait. Unit:
+/// Memory budget for all responses that are being built or sent. When it is used up, only one response at a time continues, and the others wait. Unit:
 /// KiB.
-pub const ANSWERS_KIB_MAX: u32 = 256 << 10;
-/// Memory of each answer that does not count towards [`ANSWERS_KIB_MAX`]. Most answers are smaller. Unit: KiB.
-pub const ANSWER_KIB_FREE: u32 = 192;
-/// Memory that an answer needs while it is built, as a multiple of the size of its stored messages. The messages exist in up to three forms: stored
+pub const RESPONSE_BUDGET_KIB: u32 = 256 << 10;
+/// Memory of each response that does not count towards [`RESPONSE_BUDGET_KIB`]. Most responses are smaller. Unit: KiB.
+pub const UNBUDGETED_RESPONSE_KIB: u32 = 192;
+/// Memory that a response needs while it is built, as a multiple of the size of its stored messages. The messages exist in up to three forms: stored
 /// records, decoded messages and JSON.
-pub const ANSWER_FACTOR: usize = 3;
-/// If one read for an answer returns more than this, the answer is built on another thread, so that it does not block the sockets. Building an answer
+pub const RESPONSE_MEMORY_FACTOR: usize = 3;
+/// If one read for a response returns more than this, the response is built on another thread, so that it does not block the sockets. Building a response
 /// of this size takes about 0.1 ms. Unit: bytes.
-pub const ANSWER_BYTES_HERE: usize = 16 << 10;
+pub const INLINE_READ_BYTES_MAX: usize = 16 << 10;
 /// Up to this many conversations are sorted on the thread that serves the sockets. Longer lists are sorted on another thread.
-pub const CONVERSATIONS_HERE: usize = 100;
-/// Maximum number of parallel reads from the cluster for answers. Further reads wait. Each needs up to 6 MiB.
-pub const READS_MAX: usize = 64;
+pub const INLINE_CONVERSATIONS_MAX: usize = 100;
+/// Maximum number of parallel reads from the cluster for responses. Further reads wait. Each needs up to 6 MiB.
+pub const CONCURRENT_READS_MAX: usize = 64;
 /// Maximum number of parallel reads of conversations and offline commands. Each user has at most one. Further reads wait.
-pub const SYNCS_MAX: usize = 64;
+pub const CONCURRENT_SYNCS_MAX: usize = 64;
 /// Maximum number of conversations of one user that operators can list. Older ones are left out, and a metric counts such lists.
 pub const CONVERSATIONS_MAX: usize = 200_000;
-/// Conversations in one answer of the cluster.
+/// Conversations in one response of the cluster.
 pub const CONVERSATIONS_PAGE: u32 = 10_000;
 /// Channels in one query for their last messages.
-pub const HEADS_PAGE: usize = 10_000;
+pub const HEADS_PER_QUERY: usize = 10_000;
 /// Channels that one request for conversations may name.
 pub const SYNC_CHANNELS_MAX: usize = 10_000;
 /// How long the order of a user's conversations is kept for the next page.
-pub const ORDER_KEPT_FOR: Duration = Duration::from_secs(30);
+pub const ORDER_CACHE_TTL: Duration = Duration::from_secs(30);
 /// Maximum number of channels in all cached conversation orders. Above it, the oldest orders are removed, and are computed again when needed.
-pub const ORDERED_CHANNELS_MAX: usize = 500_000;
+pub const ORDER_CACHE_CHANNELS_MAX: usize = 500_000;
 /// Command logs of one user that are read in parallel.
-pub const COMMAND_LOGS_AT_ONCE: usize = 8;
-/// Channels with commands in one answer with offline commands.
-pub const OFFER_CHANNELS_MAX: usize = 1000;
+pub const COMMAND_LOG_CONCURRENCY: usize = 8;
+/// Channels with commands in one response with offline commands.
+pub const COMMAND_SYNC_CHANNELS_MAX: usize = 1000;
 /// Messages that `/messages` may name.
 pub const FIND_MESSAGES_MAX: usize = 10_000;
 /// Members in one scan of a list.
 pub const SCAN_PAGE_MEMBERS: u32 = 5000;
-/// Streams that are queried in parallel for an answer with messages.
-pub const STREAMS_AT_ONCE: usize = 100;
+/// Streams that are queried in parallel for a response with messages.
+pub const STREAMS_PER_QUERY: usize = 100;
 /// Shortest and longest period of the search for idle streams. Within them, it is a tenth of `channel.streamTimeout`.
 pub const IDLE_STREAMS_PERIOD: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 /// Number of streams that this search reads at a time.
 pub const IDLE_STREAMS_PAGE: u32 = 256;
 /// Maximum number of idle streams that are ended in parallel.
-pub const IDLE_STREAMS_ENDED_AT_ONCE: usize = 32;
-/// Bytes of stream texts in one answer. Later messages come without their texts. Unit: bytes.
+pub const IDLE_STREAMS_CONCURRENCY: usize = 32;
+/// Bytes of stream texts in one response. Later messages come without their texts. Unit: bytes.
 pub const EVENTS_BYTES_MAX: usize = 64 << 20;
-/// Default number of events in one answer of `/message/eventsync`. Source: `docs/protocol/http.md` §7.
+/// Default number of events in one response of `/message/eventsync`. Source: `docs/protocol/http.md` §7.
 pub const EVENTS_LIMIT: usize = 200;
 /// Largest number of events, see [`EVENTS_LIMIT`].
 pub const EVENTS_LIMIT_MAX: usize = 2000;
 /// Timeout of a query for streams to the owner of a channel. After it readers get the stored texts.
-pub const RUNNING_DEADLINE: Duration = Duration::from_secs(1);
+pub const RUNNING_STREAMS_DEADLINE: Duration = Duration::from_secs(1);
 
 /// Time to wait for a plugin host that is being replaced.
-pub const PLUGIN_HOST_WITHIN: Duration = Duration::from_secs(2);
+pub const PLUGIN_HOST_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a call to the plugin host. It may have to download a program, or to wait until a plugin ends.
 pub const PLUGIN_CALL_DEADLINE: Duration = Duration::from_secs(25);
 
-/// Connections in an answer of `/connz` when no number is asked for. Source: `docs/protocol/http.md` §9.
+/// Connections in a response of `/connz` when no number is asked for. Source: `docs/protocol/http.md` §9.
 pub const CONNECTIONS_PAGE: u32 = 20;
 /// Largest number of connections that a request may ask for.
 pub const CONNECTIONS_PAGE_MAX: u32 = 1_000;
 /// Largest offset of a page of connections. Each gateway is asked for all connections up to the end of the page.
-pub const CONNECTIONS_DEPTH_MAX: u32 = 10_000;
+pub const CONNECTIONS_OFFSET_MAX: u32 = 10_000;
 
-/// Tags in one answer. Source: `docs/protocol/http.md` §9.
+/// Tags in one response. Source: `docs/protocol/http.md` §9.
 pub const TAGS_MAX: u32 = 1_000;
 /// Entries of one page of a list under `/cluster`. Source: `docs/protocol/http.md` §11.
-pub const LISTED_PAGE_MAX: usize = 1_000;
+pub const LIST_PAGE_SIZE_MAX: usize = 1_000;
 /// Maximum number of entries that are scanned for one page. If more are needed, the request fails.
-pub const LISTED_ROWS_MAX: usize = 5_000_000;
+pub const LIST_SCANNED_ROWS_MAX: usize = 5_000_000;
 /// Buckets that one list reads in parallel.
-pub const LISTED_BUCKETS_AT_ONCE: u16 = 8;
-/// Rows, or channels, in one answer of the cluster.
+pub const LIST_BUCKET_CONCURRENCY: u16 = 8;
+/// Rows, or channels, in one response of the cluster.
 pub const ROWS_PAGE: u32 = 10_000;
 /// Queries in one lookup. The cluster takes up to 4,096.
-pub const QUERIES_PAGE: usize = 4_000;
+pub const QUERIES_PER_LOOKUP: usize = 4_000;
 /// Rows in one read of a user's devices.
 pub const DEVICES_PAGE: u32 = 8;
 /// Users whose details are read in parallel.
-pub const USERS_AT_ONCE: usize = 16;
+pub const USER_DETAILS_CONCURRENCY: usize = 16;
 /// Largest offset of a page of conversations.
-pub const CONVERSATIONS_DEPTH_MAX: usize = 10_000;
-/// Default number of members in one answer about who has read a message.
+pub const CONVERSATIONS_OFFSET_MAX: usize = 10_000;
+/// Default number of members in one response about who has read a message.
 pub const READERS_PAGE: u32 = 100;
-/// Largest number of members in such an answer, see [`READERS_PAGE`].
+/// Largest number of members in such a response, see [`READERS_PAGE`].
 pub const READERS_MAX: u32 = 1_000;
 /// Messages whose readers are counted in one request. The cluster refuses more.
-pub const COUNTED_MESSAGES_MAX: usize = 100;
+pub const READER_COUNT_MESSAGES_MAX: usize = 100;
 /// Time limit of one message search.
-pub const SEARCH_TIME: Duration = Duration::from_secs(5);
+pub const SEARCH_TIME_LIMIT: Duration = Duration::from_secs(5);
 
 /// Timeout of a request for the metrics of one daemon.
 pub const GATHER_DEADLINE: Duration = Duration::from_secs(2);
 /// Clock skew of backends that is tolerated. A time that is at most this far in the future counts as now.
-pub const CLOCK_AHEAD_MAX: Duration = Duration::from_secs(60);
+pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 /// `Retry-After` of a 503. Unit: s.
 pub const RETRY_AFTER_S: u64 = 1;
 
 /// Messages are kept this long for a backend that does not accept them. Source: `docs/protocol/webhooks.md` §8.
-pub const KEEP_FOR_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+pub const WEBHOOK_RETENTION_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 /// Age of the oldest messages that can be sent again when an endpoint is added. Source: `docs/protocol/webhooks.md` §9.
-pub const REPLAY_FOR: Duration = Duration::from_secs(60 * 60);
+pub const WEBHOOK_REPLAY_WINDOW: Duration = Duration::from_secs(60 * 60);
 /// Attempts to sign in within [`SIGN_INS_WINDOW`] from one address, or from one customer's IPv6 network. A success resets the count.
-pub const SIGN_INS_OF_SITE: usize = 5;
+pub const SIGN_INS_PER_ADDRESS_MAX: usize = 5;
 /// Total attempts to sign in within [`SIGN_INS_WINDOW`] from all addresses without an earlier successful sign-in. Each costs about 20 ms of CPU time.
-pub const SIGN_INS_OF_NODE: usize = 250;
-/// See [`SIGN_INS_OF_SITE`].
+pub const SIGN_INS_PER_NODE_MAX: usize = 250;
+/// See [`SIGN_INS_PER_ADDRESS_MAX`].
 pub const SIGN_INS_WINDOW: Duration = Duration::from_secs(60);
 /// Number of addresses with a successful sign-in that are remembered. The latest ones are kept.
-pub const SIGN_IN_SITES_KNOWN: usize = 1000;
+pub const KNOWN_ADDRESSES_MAX: usize = 1000;
 /// Time that a browser is remembered after a sign-in.
-pub const BROWSER_KNOWN: Duration = Duration::from_secs(365 * 86_400);
-/// At most one refused sign-in is written to the ledger in this interval, so that attackers cannot fill it. The log has all of them.
-pub const SIGN_INS_NOTED: Duration = Duration::from_secs(60);
+pub const KNOWN_BROWSER_TTL: Duration = Duration::from_secs(365 * 86_400);
+/// At most one refused sign-in is written to the audit log in this interval, so that attackers cannot fill it. The log has all of them.
+pub const SIGN_IN_AUDIT_INTERVAL: Duration = Duration::from_secs(60);
 /// Lifetime of an operator's session.
-pub const SESSION_TIME: Duration = Duration::from_secs(12 * 3600);
+pub const SESSION_TTL: Duration = Duration::from_secs(12 * 3600);
 /// Time that a page waits for other processes of the node. After it the page is shown without their data.
 pub const PAGE_DEADLINE: Duration = Duration::from_secs(2);
-/// Size at which the ledger of changes begins a new file. One old file is kept. Unit: bytes.
-pub const LEDGER_BYTES_MAX: u64 = 16 << 20;
+/// Size at which the audit log begins a new file. One old file is kept. Unit: bytes.
+pub const AUDIT_LOG_BYTES_MAX: u64 = 16 << 20;
 
 const _: () = assert!(BODY_BYTES_MAX >= wk_types::limits::PAYLOAD_BYTES_MAX / 3 * 4 + 4096, "the largest payload fits in base64");
 const _: () = assert!(

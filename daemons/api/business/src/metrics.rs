@@ -5,13 +5,13 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use wk_telemetry::{CounterVec, GaugeVec, Histogram, IntCounter, IntGauge, LATENCY_BUCKETS_S, Metrics};
 
-/// Answers by class.
-const CLASSES: [&str; 5] = ["ok", "refused", "unauthorized", "unavailable", "failed"];
+/// Responses by class.
+const CLASS_LABELS: [&str; 5] = ["ok", "refused", "unauthorized", "unavailable", "failed"];
 /// Reasons for a 503.
-const UNAVAILABLE: [&str; 5] = ["starting", "quiescing", "requests", "bodies", "user"];
+const UNAVAILABLE_LABELS: [&str; 5] = ["starting", "quiescing", "requests", "bodies", "user"];
 
 /// Results of the hook that is asked before a message is sent.
-const VERDICTS: [&str; 4] = ["allowed", "refused", "changed", "unanswered"];
+const VERDICT_LABELS: [&str; 4] = ["allowed", "refused", "changed", "unanswered"];
 
 /// Result of the hook for one message. The order is that of the labels.
 #[derive(Debug, Clone, Copy)]
@@ -22,13 +22,13 @@ pub enum Verdict {
     Refused,
     /// The message may be sent with another payload.
     Changed,
-    /// There was no valid answer in time.
-    Unanswered,
+    /// There was no valid response in time.
+    NoResponse,
 }
 
-/// Class of an answer. The order is that of the labels.
+/// Class of a response. The order is that of the labels.
 #[derive(Debug, Clone, Copy)]
-pub enum Class {
+pub enum ResponseClass {
     /// 1xx to 3xx.
     Ok,
     /// 4xx.
@@ -43,64 +43,64 @@ pub enum Class {
 
 /// Reason for a 503. The order is that of the labels.
 #[derive(Debug, Clone, Copy)]
-pub enum Bound {
+pub enum UnavailableReason {
     /// Not admitted yet.
     Starting,
     /// The node is stopping.
     Quiescing,
     /// [`crate::limits::REQUESTS_MAX`].
-    Requests,
-    /// [`crate::limits::BODIES_BYTES_MAX`].
-    Bodies,
-    /// [`crate::limits::CLIENT_REQUESTS_AT_ONCE`].
-    User,
+    RequestLimit,
+    /// [`crate::limits::BODY_BUDGET_BYTES`].
+    BodyBudget,
+    /// [`crate::limits::CLIENT_REQUEST_BURST`].
+    UserRateLimit,
 }
 
 /// Result of the last request to a backend. It is kept here because a metric cannot store an error text.
 #[derive(Debug, Clone, Default)]
-pub struct LastAnswer(Arc<Mutex<Last>>);
+pub struct LastResponse(Arc<Mutex<ResponseState>>);
 
 #[derive(Debug, Default)]
-enum Last {
+enum ResponseState {
     #[default]
-    NotAsked,
-    Good,
-    Misread(String),
+    NoRequestYet,
+    Valid,
+    Malformed(String),
     Missing,
 }
 
-impl LastAnswer {
-    /// Records an answer that was read.
-    pub fn good(&self) {
-        *self.0.lock() = Last::Good;
+impl LastResponse {
+    /// Records a response that was read.
+    pub fn record_valid(&self) {
+        *self.0.lock() = ResponseState::Valid;
     }
 
-    /// Records an answer that could not be read.
-    pub fn misread(&self, why: &str) {
-        *self.0.lock() = Last::Misread(why.to_owned());
+    /// Records a response that could not be read.
+    pub fn record_malformed(&self, reason: &str) {
+        *self.0.lock() = ResponseState::Malformed(reason.to_owned());
     }
 
-    /// Records that there was no answer.
-    pub fn missing(&self) {
-        *self.0.lock() = Last::Missing;
+    /// Records that there was no response.
+    pub fn record_missing(&self) {
+        *self.0.lock() = ResponseState::Missing;
     }
 
-    /// Returns why the last answer could not be read. `None`: it was read, or is missing.
+    /// Returns why the last response could not be read. `None`: it was read, or is missing.
     #[must_use]
-    pub fn why(&self) -> Option<String> {
-        if let Last::Misread(why) = &*self.0.lock() { Some(why.clone()) } else { None }
+    pub fn parse_error(&self) -> Option<String> {
+        if let ResponseState::Malformed(reason) = &*self.0.lock() { Some(reason.clone()) } else { None }
     }
 
     /// Whether this process has sent a request yet.
     #[must_use]
-    pub fn was_asked(&self) -> bool {
-        !matches!(*self.0.lock(), Last::NotAsked)
+    pub fn has_requested(&self) -> bool {
+        !matches!(*self.0.lock(), ResponseState::NoRequestYet)
     }
 
-    /// Whether the last request got no answer.
+    /// Whether the last request got no response.
     #[must_use]
     pub fn is_missing(&self) -> bool {
-        matches!(*self.0.lock(), Last::Missing)
+        matches!(*self.0.lock(), ResponseState::Missing)
     }
 }
 
@@ -109,7 +109,7 @@ impl LastAnswer {
 pub struct ApiMetrics {
     requests: CounterVec,
     unavailable: CounterVec,
-    /// Time from the request's headers to the answer. Unit: s.
+    /// Time from the request's headers to the response. Unit: s.
     pub request_seconds: Histogram,
     /// Requests in flight.
     pub requests_in_flight: IntGauge,
@@ -118,7 +118,7 @@ pub struct ApiMetrics {
     /// Retried calls to owners.
     pub owner_retries: IntCounter,
     /// Requests that were forwarded again, because the serving node failed while it handled them.
-    pub passed_again: IntCounter,
+    pub forward_retries: IntCounter,
     /// Messages that the backend has confirmed.
     pub webhook_messages: IntCounter,
     /// Notices of workers that the backend has confirmed.
@@ -136,20 +136,20 @@ pub struct ApiMetrics {
     hook_messages: CounterVec,
     /// Duration of one request to `hooks.beforeSend`. Unit: s.
     pub hook_seconds: Histogram,
-    /// 1: the hook does not answer, and messages are sent without it.
-    pub hook_away: IntGauge,
-    /// Last answer of the hook.
-    pub hook_last: LastAnswer,
+    /// 1: the hook does not respond, and messages are sent without it.
+    pub hook_down: IntGauge,
+    /// Last response of the hook.
+    pub hook_last_response: LastResponse,
     /// 1: the datasource has not sent the list of system accounts.
-    pub datasource_away: IntGauge,
-    /// Last answer of the datasource about a channel.
-    pub datasource_last: LastAnswer,
-    /// Daemons that did not answer when metrics were gathered.
+    pub datasource_down: IntGauge,
+    /// Last response of the datasource about a channel.
+    pub datasource_last_response: LastResponse,
+    /// Daemons that did not respond when metrics were gathered.
     pub gather_failures: IntCounter,
     /// Alerts that could not be delivered.
     pub alert_failures: IntCounter,
     /// Reads of users with more than [`crate::limits::CONVERSATIONS_MAX`] conversations.
-    pub conversations_cut: IntCounter,
+    pub conversations_truncated: IntCounter,
 }
 
 /// Metrics of each webhook endpoint, in the order of the configuration.
@@ -158,7 +158,7 @@ pub struct EndpointMetrics {
     /// Age of the oldest event that waits. Unit: s.
     pub lag_seconds: GaugeVec,
     /// Dead letters.
-    pub dead: GaugeVec,
+    pub dead_letters: GaugeVec,
 }
 
 impl EndpointMetrics {
@@ -171,7 +171,12 @@ impl EndpointMetrics {
                 "endpoint",
                 names,
             ),
-            dead: metrics.gauge_vec("wk_api_webhook_dead", "Events that an endpoint refused for good: dead letters.", "endpoint", names),
+            dead_letters: metrics.gauge_vec(
+                "wk_api_webhook_dead",
+                "Events that an endpoint refused for good: dead letters.",
+                "endpoint",
+                names,
+            ),
         }
     }
 }
@@ -180,14 +185,19 @@ impl ApiMetrics {
     /// Registers the metrics.
     pub fn new(metrics: &Metrics) -> Self {
         Self {
-            requests: metrics.counter_vec("wk_api_requests_total", "Answered requests by class of the answer.", "class", &CLASSES),
-            unavailable: metrics.counter_vec("wk_api_unavailable_total", "Requests answered 503, by reason.", "reason", &UNAVAILABLE),
+            requests: metrics.counter_vec("wk_api_requests_total", "Answered requests by class of the answer.", "class", &CLASS_LABELS),
+            unavailable: metrics.counter_vec(
+                "wk_api_unavailable_total",
+                "Requests answered 503, by reason.",
+                "reason",
+                &UNAVAILABLE_LABELS,
+            ),
             request_seconds: metrics.histogram("wk_api_request_seconds", "Time from request to answer. Unit: s.", LATENCY_BUCKETS_S),
             requests_in_flight: metrics.gauge("wk_api_requests_in_flight", "Requests under way."),
             connections: metrics.gauge("wk_api_connections", "Open HTTP connections."),
             owner_retries: metrics
                 .counter("wk_api_owner_retries_total", "Retried calls to workers that were unavailable or were moving users or channels."),
-            passed_again: metrics.counter(
+            forward_retries: metrics.counter(
                 "wk_api_passed_again_total",
                 "Requests that were forwarded again, because the serving node failed while it handled them.",
             ),
@@ -205,51 +215,51 @@ impl ApiMetrics {
                 "wk_api_hook_messages_total",
                 "Messages checked by hooks.beforeSend, by verdict.",
                 "verdict",
-                &VERDICTS,
+                &VERDICT_LABELS,
             ),
             hook_seconds: metrics.histogram("wk_api_hook_seconds", "Time of a request to hooks.beforeSend. Unit: s.", LATENCY_BUCKETS_S),
-            hook_away: metrics.gauge("wk_api_hook_away", "1 while hooks.beforeSend does not answer, and is not asked about messages."),
-            hook_last: LastAnswer::default(),
-            datasource_last: LastAnswer::default(),
-            datasource_away: metrics.gauge("wk_api_datasource_away", "1 while the datasource does not answer."),
+            hook_down: metrics.gauge("wk_api_hook_away", "1 while hooks.beforeSend does not answer, and is not asked about messages."),
+            hook_last_response: LastResponse::default(),
+            datasource_last_response: LastResponse::default(),
+            datasource_down: metrics.gauge("wk_api_datasource_away", "1 while the datasource does not answer."),
             gather_failures: metrics.counter("wk_api_gather_failures_total", "Daemons that did not answer when metrics were gathered."),
             alert_failures: metrics.counter("wk_api_alert_failures_total", "Alerts that their receivers did not take. Each is sent again."),
-            conversations_cut: metrics.counter(
+            conversations_truncated: metrics.counter(
                 "wk_api_conversations_cut_total",
                 "Lists for operators that left conversations out, because a user has more than 200,000.",
             ),
         }
     }
 
-    /// Whether the hook did not answer the last time. [`Self::hook_away`] is set only after many failures.
+    /// Whether the hook did not respond the last time. [`Self::hook_down`] is set only after many failures.
     #[must_use]
-    pub fn hook_is_silent(&self) -> bool {
-        self.hook_last.is_missing() || self.hook_away.get() == 1 && self.hook_last.why().is_none()
+    pub fn is_hook_unresponsive(&self) -> bool {
+        self.hook_last_response.is_missing() || self.hook_down.get() == 1 && self.hook_last_response.parse_error().is_none()
     }
 
-    /// Whether the datasource did not answer the last time.
+    /// Whether the datasource did not respond the last time.
     #[must_use]
-    pub fn datasource_is_silent(&self) -> bool {
-        self.datasource_last.is_missing() || self.datasource_away.get() == 1
+    pub fn is_datasource_unresponsive(&self) -> bool {
+        self.datasource_last_response.is_missing() || self.datasource_down.get() == 1
     }
 
     /// Counts a message that was sent to the hook.
-    pub fn judged(&self, verdict: Verdict) {
+    pub fn count_verdict(&self, verdict: Verdict) {
         self.hook_messages.at(verdict as usize).inc();
     }
 
     /// Returns the number of messages for each result of the hook, in the order of [`Verdict`].
-    pub fn verdicts(&self) -> [u64; 4] {
+    pub fn verdict_counts(&self) -> [u64; 4] {
         std::array::from_fn(|verdict| self.hook_messages.at(verdict).get())
     }
 
-    /// Counts an answer.
-    pub fn answered(&self, class: Class) {
+    /// Counts a response.
+    pub fn count_response(&self, class: ResponseClass) {
         self.requests.at(class as usize).inc();
     }
 
     /// Counts a 503.
-    pub fn refused(&self, bound: Bound) {
-        self.unavailable.at(bound as usize).inc();
+    pub fn count_unavailable(&self, reason: UnavailableReason) {
+        self.unavailable.at(reason as usize).inc();
     }
 }

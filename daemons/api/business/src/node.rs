@@ -1,12 +1,12 @@
 //! Access to the rest of the node for requests: reads from the cluster, writes through [`owners`], message ids, and sent messages with their
-//! [`answers`]. [`monitor`] shows the processes of the node to operators, and [`gather`] collects the metrics of all of them.
+//! [`pending_sends`]. [`monitor`] shows the processes of the node to operators, and [`gather`] collects the metrics of all of them.
 
-pub mod answers;
 pub mod gather;
 pub mod monitor;
 pub mod owners;
+pub mod pending_events;
+pub mod pending_sends;
 pub mod running_events;
-pub mod waiting_events;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout};
@@ -14,24 +14,24 @@ use wk_link::item::{ApiSendack, EditNotice, Encoder, Event, MessagesDeleted, Sen
 use wk_link::{Keep, Kind, LinkSet, Outgoing};
 use wk_proto::cluster::v1 as cluster;
 use wk_proto::worker::v1 as worker;
-use wk_rpc::{CallError, ClusterData, IdSupply};
+use wk_rpc::{CallError, ClusterDataClient, IdAllocator};
 use wk_telemetry::trace::{self, Step};
 use wk_types::features::{CONVERSATIONS, RETENTION};
 use wk_types::{Bucket, ChannelKey, ChannelType, MessageId, Reason};
 
-use crate::limits::{CLUSTER_DEADLINE, CLUSTER_RETRY_PAUSE, SEND_DEADLINE};
-use answers::Answers;
+use crate::limits::{CLUSTER_DEADLINE, CLUSTER_RETRY_DELAY, SEND_DEADLINE};
 use owners::{OwnerError, Owners};
-use running_events::running;
-use waiting_events::{Outcome, Outcomes};
+use pending_events::{EventOutcome, PendingEvents};
+use pending_sends::PendingSends;
+use running_events::fetch_running_events;
 
 /// Failed call to the rest of the node.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
-    /// The cluster refused the call, or did not answer.
+    /// The cluster refused the call, or did not respond.
     #[error("cluster")]
     Cluster(#[from] CallError),
-    /// The owner of the key refused the call, or did not answer.
+    /// The owner of the key refused the call, or did not respond.
     #[error("owner")]
     Owner(#[from] OwnerError),
     /// The message was sent to the channel worker, but its result did not arrive in time. It may still be stored.
@@ -45,7 +45,7 @@ pub enum NodeError {
     SendFailed,
     /// UNTIL 0.4: either `SendFailed` or `Importing`. A channel worker of an earlier release does not report which one.
     #[error("message was given up")]
-    Unexplained,
+    SendFailedLegacy,
     /// An import has closed the channel for writing. Nothing was stored.
     #[error("an import has closed the channel")]
     Importing,
@@ -54,16 +54,16 @@ pub enum NodeError {
     Congested,
     /// No message id was available in time.
     #[error("no message id")]
-    NoId,
+    NoMessageId,
     /// The cluster daemon does not know this request yet, because an upgrade is in progress.
     #[error("the cluster daemon is older than this process")]
-    OlderCluster,
+    ClusterOutdated,
 }
 
 /// Access to the rest of the node. It is a trait so that tests of routes can make it fail.
 #[tonic::async_trait]
 pub trait Node: Send + Sync + 'static {
-    /// Point reads. The answers are in the order of the queries.
+    /// Point reads. The responses are in the order of the queries.
     async fn lookup(&self, queries: Vec<cluster::Query>) -> Result<Vec<cluster::Answer>, NodeError>;
     /// Messages of a channel.
     async fn read(&self, request: cluster::ReadRequest) -> Result<cluster::ReadReply, NodeError>;
@@ -81,14 +81,14 @@ pub trait Node: Send + Sync + 'static {
         limit: u32,
     ) -> Result<cluster::ConversationsReply, NodeError>;
     /// Conversations of a user that have new messages.
-    async fn news(&self, request: cluster::NewsRequest) -> Result<cluster::NewsReply, NodeError>;
-    /// Heads of channels, each with its newest messages above a floor. If the answer reaches its size limit, it has only the first channels, but at
+    async fn changed_conversations(&self, request: cluster::NewsRequest) -> Result<cluster::NewsReply, NodeError>;
+    /// Heads of channels, each with its newest messages above a floor. If the response reaches its size limit, it has only the first channels, but at
     /// least one.
-    async fn recent(&self, channels: Vec<cluster::HeadOf>, limit: u32) -> Result<Vec<cluster::Recent>, NodeError>;
-    /// Changes data that no worker owns: positions in conversations, offers and their acknowledgement. These changes are idempotent.
+    async fn recent_messages(&self, channels: Vec<cluster::HeadOf>, limit: u32) -> Result<Vec<cluster::Recent>, NodeError>;
+    /// Changes data that no worker owns: positions in conversations, sync records of offline commands and their acknowledgement. These changes are idempotent.
     async fn propose(&self, commands: Vec<cluster::Command>) -> Result<(), NodeError>;
     /// Feature level of the cluster, see [`wk_types::features`].
-    fn features(&self) -> u32 {
+    fn feature_level(&self) -> u32 {
         RETENTION
     }
     /// Number that grows each time a backup is restored, because a restore may undo edits of messages. 0: no backup was ever restored.
@@ -98,7 +98,7 @@ pub trait Node: Send + Sync + 'static {
     /// Replaces the payload of a message.
     async fn edit(&self, request: cluster::EditRequest) -> Result<cluster::EditReply, NodeError>;
     /// Messages of a channel that were edited after a time.
-    async fn edited(&self, request: cluster::EditedRequest) -> Result<cluster::EditedReply, NodeError>;
+    async fn edited_messages(&self, request: cluster::EditedRequest) -> Result<cluster::EditedReply, NodeError>;
     /// Deletes single messages by sequence, id or client number. Returns how many were deleted.
     async fn delete_messages(&self, request: cluster::FindRequest) -> Result<u64, NodeError>;
     /// Deletes the oldest messages of a channel. Returns their number.
@@ -109,9 +109,9 @@ pub trait Node: Send + Sync + 'static {
     /// Stores a token through the owner of the uid. Returns 200, or the reason of a refusal.
     async fn set_token(&self, request: worker::SetTokenRequest) -> Result<u32, NodeError>;
     /// Deletes tokens and closes connections, through the owner of the uid.
-    async fn quit(&self, request: worker::QuitRequest) -> Result<(), NodeError>;
+    async fn sign_out(&self, request: worker::QuitRequest) -> Result<(), NodeError>;
     /// Live connections of all these users, from their owners.
-    async fn online(&self, uids: Vec<String>) -> Result<Vec<worker::OnlineConn>, NodeError>;
+    async fn online_conns(&self, uids: Vec<String>) -> Result<Vec<worker::OnlineConn>, NodeError>;
     /// Changes the rows and lists of a user (channel type 1) through the owner of the uid.
     async fn change_user(&self, uid: &str, commands: Vec<cluster::Command>) -> Result<(), NodeError>;
     /// Changes rows and lists of a channel through its owner. `routing_id` is the base id.
@@ -119,18 +119,18 @@ pub trait Node: Send + Sync + 'static {
     /// Makes every channel worker read the system accounts again. Returns when all of them have done so.
     async fn reload_system_uids(&self) -> Result<(), NodeError>;
     /// False while a part of the node is of an earlier release, which does not support events.
-    fn takes_events(&self) -> bool;
+    fn supports_events(&self) -> bool;
     /// Sends an event of a stream to the owner of its channel, and returns the outcome.
-    async fn event(&self, event: Event<'_>) -> Result<Outcome, NodeError>;
+    async fn send_event(&self, event: Event<'_>) -> Result<EventOutcome, NodeError>;
     /// Notifies online clients that a message was edited, without waiting. A lost notice does no harm, because clients also fetch edits when a chat
     /// is opened.
-    fn announce_edit(&self, _edited: &EditNotice<'_>) {}
+    fn announce_edit(&self, _notice: &EditNotice<'_>) {}
     /// Stored state of streams.
-    async fn events(&self, request: cluster::EventsRequest) -> Result<Vec<cluster::Events>, NodeError>;
+    async fn stored_events(&self, request: cluster::EventsRequest) -> Result<Vec<cluster::Events>, NodeError>;
     /// Current state of streams, in the same order. If an entry has no keys, the stored state is current.
     async fn running_events(&self, request: cluster::EventsRequest) -> Vec<cluster::Events>;
     /// A fresh message id.
-    async fn message_id(&self) -> Result<MessageId, NodeError>;
+    async fn next_message_id(&self) -> Result<MessageId, NodeError>;
     /// Sends an encoded `ChannelSend` with this id to the owner of the bucket. Returns whether the message was stored or refused by the rules.
     async fn send(&self, bucket: Bucket, message_id: MessageId, body: Bytes) -> Result<Sendack, NodeError>;
 }
@@ -139,17 +139,17 @@ pub trait Node: Send + Sync + 'static {
 #[derive(Clone)]
 pub struct LiveNode {
     /// Client of the cluster daemon.
-    pub data: ClusterData,
+    pub data: ClusterDataClient,
     /// Control calls to the workers.
     pub owners: Owners,
     /// Message ids.
-    pub ids: IdSupply,
+    pub ids: IdAllocator,
     /// Links for sending to the channel workers.
     pub links: LinkSet,
-    /// Answers of channel workers to messages.
-    pub answers: Answers,
-    /// Answers of channel workers to events.
-    pub outcomes: Outcomes,
+    /// Responses of channel workers to messages.
+    pub pending_sends: PendingSends,
+    /// Responses of channel workers to events.
+    pub pending_events: PendingEvents,
 }
 
 impl std::fmt::Debug for LiveNode {
@@ -161,7 +161,7 @@ impl std::fmt::Debug for LiveNode {
 #[tonic::async_trait]
 impl Node for LiveNode {
     async fn lookup(&self, queries: Vec<cluster::Query>) -> Result<Vec<cluster::Answer>, NodeError> {
-        repeated(|| self.data.lookup(queries.clone())).await
+        with_retries(|| self.data.lookup(queries.clone())).await
     }
 
     async fn read(&self, request: cluster::ReadRequest) -> Result<cluster::ReadReply, NodeError> {
@@ -177,7 +177,7 @@ impl Node for LiveNode {
     }
 
     async fn readers(&self, request: cluster::ReadersRequest) -> Result<cluster::ReadersReply, NodeError> {
-        Ok(self.data.readers(request).await?)
+        Ok(self.data.count_readers(request).await?)
     }
 
     async fn conversations(
@@ -189,20 +189,20 @@ impl Node for LiveNode {
         Ok(self.data.conversations(uid, after, limit).await?)
     }
 
-    async fn news(&self, request: cluster::NewsRequest) -> Result<cluster::NewsReply, NodeError> {
+    async fn changed_conversations(&self, request: cluster::NewsRequest) -> Result<cluster::NewsReply, NodeError> {
         Ok(self.data.news(request).await?)
     }
 
-    async fn recent(&self, channels: Vec<cluster::HeadOf>, limit: u32) -> Result<Vec<cluster::Recent>, NodeError> {
-        Ok(self.data.recent(channels, limit).await?)
+    async fn recent_messages(&self, channels: Vec<cluster::HeadOf>, limit: u32) -> Result<Vec<cluster::Recent>, NodeError> {
+        Ok(self.data.recent_messages(channels, limit).await?)
     }
 
     async fn propose(&self, commands: Vec<cluster::Command>) -> Result<(), NodeError> {
-        repeated(|| self.data.propose(commands.clone())).await.map(drop)
+        with_retries(|| self.data.propose(commands.clone())).await.map(drop)
     }
 
-    fn features(&self) -> u32 {
-        self.data.features()
+    fn feature_level(&self) -> u32 {
+        self.data.feature_level()
     }
 
     fn content_epoch(&self) -> u64 {
@@ -210,28 +210,28 @@ impl Node for LiveNode {
     }
 
     async fn edit(&self, request: cluster::EditRequest) -> Result<cluster::EditReply, NodeError> {
-        repeated(|| self.data.edit(request.clone())).await
+        with_retries(|| self.data.edit(request.clone())).await
     }
 
-    async fn edited(&self, request: cluster::EditedRequest) -> Result<cluster::EditedReply, NodeError> {
-        Ok(self.data.edited(request).await?)
+    async fn edited_messages(&self, request: cluster::EditedRequest) -> Result<cluster::EditedReply, NodeError> {
+        Ok(self.data.edited_messages(request).await?)
     }
 
     async fn delete_messages(&self, request: cluster::FindRequest) -> Result<u64, NodeError> {
-        let outcome = repeated(|| self.data.delete_messages(request.clone())).await;
+        let outcome = with_retries(|| self.data.delete_messages(request.clone())).await;
         self.announce_deletion(&request.channel.unwrap_or_default());
         outcome
     }
 
     async fn clear_messages(&self, request: cluster::ClearRequest) -> Result<u64, NodeError> {
-        let outcome = repeated(|| self.data.clear_messages(request.clone())).await;
+        let outcome = with_retries(|| self.data.clear_messages(request.clone())).await;
         self.announce_deletion(&request.channel.unwrap_or_default());
         outcome
     }
 
     fn announce_deletion(&self, channel: &cluster::ChannelRef) {
         // UNTIL 0.5: the check of the kind. An older channel worker does not know it.
-        if self.links.knows(Kind::MessagesDeleted) {
+        if self.links.supports(Kind::MessagesDeleted) {
             let key = ChannelKey::new(&*channel.id, ChannelType(u8::try_from(channel.r#type).unwrap_or(0)));
             let body = Encoder::default().encode(&MessagesDeleted { channel_type: key.kind, channel_id: &key.id });
             self.links.push(key.bucket(), Kind::MessagesDeleted, body, Keep::UntilReceived, 0);
@@ -242,12 +242,12 @@ impl Node for LiveNode {
         Ok(self.owners.set_token(request).await?)
     }
 
-    async fn quit(&self, request: worker::QuitRequest) -> Result<(), NodeError> {
-        Ok(self.owners.quit(request).await?)
+    async fn sign_out(&self, request: worker::QuitRequest) -> Result<(), NodeError> {
+        Ok(self.owners.sign_out(request).await?)
     }
 
-    async fn online(&self, uids: Vec<String>) -> Result<Vec<worker::OnlineConn>, NodeError> {
-        Ok(self.owners.online(uids).await?)
+    async fn online_conns(&self, uids: Vec<String>) -> Result<Vec<worker::OnlineConn>, NodeError> {
+        Ok(self.owners.online_conns(uids).await?)
     }
 
     async fn change_user(&self, uid: &str, commands: Vec<cluster::Command>) -> Result<(), NodeError> {
@@ -262,55 +262,55 @@ impl Node for LiveNode {
         Ok(self.owners.reload_system_uids().await?)
     }
 
-    fn takes_events(&self) -> bool {
-        self.data.features() >= CONVERSATIONS && self.links.knows(Kind::Event)
+    fn supports_events(&self) -> bool {
+        self.data.feature_level() >= CONVERSATIONS && self.links.supports(Kind::Event)
     }
 
-    async fn event(&self, event: Event<'_>) -> Result<Outcome, NodeError> {
-        self.outcomes.send(&self.links, event).await
+    async fn send_event(&self, event: Event<'_>) -> Result<EventOutcome, NodeError> {
+        self.pending_events.send(&self.links, event).await
     }
 
-    fn announce_edit(&self, edited: &EditNotice<'_>) {
-        if self.links.congested() {
+    fn announce_edit(&self, notice: &EditNotice<'_>) {
+        if self.links.is_congested() {
             return;
         }
-        let bucket = ChannelKey::new(edited.channel_id, edited.channel_type).bucket();
-        self.links.push(bucket, Kind::EditNotice, Encoder::default().encode(edited), Keep::UntilReceived, 0);
+        let bucket = ChannelKey::new(notice.channel_id, notice.channel_type).bucket();
+        self.links.push(bucket, Kind::EditNotice, Encoder::default().encode(notice), Keep::UntilReceived, 0);
     }
 
-    async fn events(&self, request: cluster::EventsRequest) -> Result<Vec<cluster::Events>, NodeError> {
-        if self.data.features() < CONVERSATIONS {
+    async fn stored_events(&self, request: cluster::EventsRequest) -> Result<Vec<cluster::Events>, NodeError> {
+        if self.data.feature_level() < CONVERSATIONS {
             return Ok(vec![cluster::Events::default(); request.of.len()]);
         }
-        Ok(self.data.events_within(request).await?)
+        Ok(self.data.events_with_limits(request).await?)
     }
 
     async fn running_events(&self, request: cluster::EventsRequest) -> Vec<cluster::Events> {
-        running(&self.owners, request).await
+        fetch_running_events(&self.owners, request).await
     }
 
-    async fn message_id(&self) -> Result<MessageId, NodeError> {
-        self.ids.take(SEND_DEADLINE).await.ok_or(NodeError::NoId)
+    async fn next_message_id(&self) -> Result<MessageId, NodeError> {
+        self.ids.generate_or_wait(SEND_DEADLINE).await.ok_or(NodeError::NoMessageId)
     }
 
     async fn send(&self, bucket: Bucket, message_id: MessageId, body: Bytes) -> Result<Sendack, NodeError> {
-        if self.links.congested() {
+        if self.links.is_congested() {
             return Err(NodeError::Congested);
         }
-        trace::note(Step::Accepted, message_id);
-        let expected = self.answers.expect(message_id);
-        let settled = self.links.push_owner_wait(Outgoing { bucket, kind: Kind::ChannelSend, body, keep: Keep::UntilSettled });
-        match timeout(SEND_DEADLINE, expected.unless_settled(settled)).await {
+        trace::record(Step::Accepted, message_id);
+        let waiter = self.pending_sends.register(message_id);
+        let settled = self.links.push_to_owner_acked(Outgoing { bucket, kind: Kind::ChannelSend, body, keep: Keep::UntilSettled });
+        match timeout(SEND_DEADLINE, waiter.wait(settled)).await {
             Ok(Some(ApiSendack { ack, .. })) if ack.reason != Reason::SYSTEM_ERROR => {
-                trace::answer(Step::Answered, message_id, ack.reason);
+                trace::record_response(Step::Responded, message_id, ack.reason);
                 Ok(ack)
             }
             // UNTIL 0.4: this arm. A channel worker of an earlier release does not say why it could not store the message.
             Ok(Some(ApiSendack { code: None, .. })) => {
-                let is_full = matches!(gather::lack(&self.owners.table()).await, Some(gather::Lack::Room(_)));
-                Err(if is_full { NodeError::DiskFull } else { NodeError::Unexplained })
+                let is_full = matches!(gather::cluster_problem(&self.owners.table()).await, Some(gather::ClusterProblem::DiskFull(_)));
+                Err(if is_full { NodeError::DiskFull } else { NodeError::SendFailedLegacy })
             }
-            Ok(answer) => Err(match answer.and_then(|answer| answer.code) {
+            Ok(response) => Err(match response.and_then(|response| response.code) {
                 Some(cluster::Code::DiskFull) => NodeError::DiskFull,
                 Some(cluster::Code::Importing) => NodeError::Importing,
                 _ => NodeError::SendFailed,
@@ -322,22 +322,22 @@ impl Node for LiveNode {
 
 /// Retries a call to the cluster until it succeeds, is refused permanently, or the deadline passes. A cluster daemon that is being replaced is
 /// back before the deadline.
-async fn repeated<T, F>(call: impl Fn() -> F + Send + Sync) -> Result<T, NodeError>
+async fn with_retries<T, F>(call: impl Fn() -> F + Send + Sync) -> Result<T, NodeError>
 where
     T: Send,
     F: Future<Output = Result<T, CallError>> + Send,
 {
-    let until = Instant::now() + CLUSTER_DEADLINE;
+    let deadline = Instant::now() + CLUSTER_DEADLINE;
     loop {
         match call().await {
-            Ok(answer) => return Ok(answer),
+            Ok(response) => return Ok(response),
             Err(err) if err.code() == cluster::Code::DiskFull => return Err(NodeError::DiskFull),
             Err(err) => {
-                let pause = err.retry_after().max(CLUSTER_RETRY_PAUSE);
-                if !err.retryable() || Instant::now() + pause >= until {
+                let backoff = err.retry_after().max(CLUSTER_RETRY_DELAY);
+                if !err.is_retryable() || Instant::now() + backoff >= deadline {
                     return Err(err.into());
                 }
-                sleep(pause).await;
+                sleep(backoff).await;
             }
         }
     }

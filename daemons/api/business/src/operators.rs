@@ -1,13 +1,13 @@
 //! Operators of this node: names, passwords, rights and sessions (`docs/protocol/http.md` §10).
 //!
-//! Operators come from `auth.users`, or were created in the manager's pages ([`made`]). There is also [`ADMIN`], whose password is
+//! Operators come from `auth.users`, or were created in the manager's pages ([`stored_operators`]). There is also [`ADMIN`], whose password is
 //! `manager.password`, or is generated at the first start. [`manage`] changes operators.
 
-pub mod access;
+pub mod access_service;
 mod attempts;
-pub mod made;
 pub mod manage;
 pub mod rights;
+pub mod stored_operators;
 mod token;
 
 use std::fs::{self, OpenOptions};
@@ -23,28 +23,28 @@ use ring::hmac::{self, HMAC_SHA256, Key};
 use tokio::sync::Semaphore;
 use wk_config::Secret;
 use wk_node::password::{self, PasswordFile};
-use wk_telemetry::RateLimited;
+use wk_telemetry::LogRateLimiter;
 
 use crate::actions::Action;
-use crate::ledger::{Ledger, Told};
-use crate::limits::{BROWSER_KNOWN, SESSION_TIME, SIGN_INS_NOTED};
-use crate::text::{fnv1a64, hex, same, unix_ms};
-use attempts::Attempts;
+use crate::audit_log::{AuditLog, DescribeAction};
+use crate::limits::{KNOWN_BROWSER_TTL, SESSION_TTL, SIGN_IN_AUDIT_INTERVAL};
+use crate::text::{constant_time_eq, fnv1a64, hex, unix_ms};
 pub use attempts::Origin;
-use made::{Made, Operators};
+use attempts::SignInLimiter;
 pub use rights::Rights;
-use token::{Claims, read};
+use stored_operators::{OperatorStore, StoredOperator};
+use token::{Claims, verify};
 pub use wk_token::TokenError;
 use wk_token::sign;
 
 /// Name of the operator that needs no entry in `auth.users`.
 pub const ADMIN: &str = "admin";
 
-/// Value of the claim `mark` in the cookie of a known browser. It distinguishes this cookie from a session.
-const BROWSER: &str = "browser";
+/// Fingerprint in the cookie of a known browser. It distinguishes this cookie from a session.
+const BROWSER_FINGERPRINT: &str = "browser";
 
-/// Maximum length of an attempted name in the ledger. Unit: characters.
-const NAME_MAX: usize = 100;
+/// Maximum length of an attempted name in the audit log. Unit: characters.
+const AUDITED_NAME_CHARS_MAX: usize = 100;
 
 /// An operator who has signed in.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,14 +57,14 @@ pub struct Operator {
 
 /// Reason for a refused sign-in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Refused {
-    /// Wrong name or password. The answer does not say which one.
-    Wrong,
+pub enum SignInError {
+    /// Wrong name or password. The response does not say which one.
+    InvalidCredentials,
     /// Too many attempts. The next one is allowed after this time.
-    Wait(Duration),
+    RateLimited(Duration),
 }
 
-struct User {
+struct ConfiguredUser {
     name: Arc<str>,
     password: String,
     rights: Rights,
@@ -73,143 +73,145 @@ struct User {
 /// Source of an operator's account.
 enum Account<'a> {
     /// `auth.users`.
-    Configured(&'a User),
+    Configured(&'a ConfiguredUser),
     /// [`ADMIN`].
     Admin,
     /// Created in the pages.
-    Made(Made),
+    Stored(StoredOperator),
 }
 
 /// Operators and their sessions.
-pub struct SignIn {
-    users: Vec<User>,
-    made: Operators,
-    /// `manager.password`. Empty: the password in `file` is used.
-    password: Secret,
-    file: PasswordFile,
-    key: Key,
+pub struct Authenticator {
+    users: Vec<ConfiguredUser>,
+    stored: OperatorStore,
+    /// `manager.password`. Empty: the password in `password_file` is used.
+    admin_password: Secret,
+    password_file: PasswordFile,
+    signing_key: Key,
     issuer: String,
-    expire: Duration,
-    attempts: Mutex<Attempts>,
-    /// Limits how many refused attempts the ledger records.
-    refused: RateLimited,
+    token_ttl: Duration,
+    attempts: Mutex<SignInLimiter>,
+    /// Limits how many refused attempts the audit log records.
+    refusal_audit_limit: LogRateLimiter,
     /// Record of the operators' actions.
-    pub ledger: Ledger,
+    pub audit_log: AuditLog,
     /// Allows one password hash at a time, because each needs 19 MiB.
-    turn: Arc<Semaphore>,
+    hash_permits: Arc<Semaphore>,
 }
 
-impl std::fmt::Debug for SignIn {
+impl std::fmt::Debug for Authenticator {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SignIn").field("users", &self.users.len()).finish_non_exhaustive()
+        f.debug_struct("Authenticator").field("users", &self.users.len()).finish_non_exhaustive()
     }
 }
 
-impl SignIn {
-    /// Creates the operators of a configuration. `told` describes an action for the ledger.
+impl Authenticator {
+    /// Creates the operators of a configuration. `describe` describes an action for the audit log.
     #[must_use]
-    pub fn open(config: &wk_config::Config, told: Told) -> Self {
+    pub fn open(config: &wk_config::Config, describe: DescribeAction) -> Self {
         let user = |entry: &Secret| {
             let mut parts = entry.expose().splitn(3, ':');
             let name = parts.next()?;
             let password = parts.next()?;
             let rights = parts.next()?;
-            Some(User { name: name.into(), password: password.to_owned(), rights: Rights::parse(rights) })
+            Some(ConfiguredUser { name: name.into(), password: password.to_owned(), rights: Rights::parse(rights) })
         };
         let folder = config.data_path().join("api");
         let secret = match config.jwt.secret.expose() {
-            "" => secret(&folder).unwrap_or_else(|err| {
+            "" => load_or_create_secret(&folder).unwrap_or_else(|err| {
                 tracing::warn!(%err, folder = %folder.display(), "operators have to sign in again after each restart of the api");
-                random().unwrap_or_default()
+                random_secret().unwrap_or_default()
             }),
-            set => set.to_owned(),
+            configured => configured.to_owned(),
         };
         Self {
             users: config.auth.users.iter().filter_map(user).collect(),
-            password: config.manager.password.clone(),
-            file: PasswordFile::of(&config.data_path()),
-            made: Operators::of(&config.data_path()),
-            key: Key::new(HMAC_SHA256, secret.as_bytes()),
+            admin_password: config.manager.password.clone(),
+            password_file: PasswordFile::in_data_dir(&config.data_path()),
+            stored: OperatorStore::open(&config.data_path()),
+            signing_key: Key::new(HMAC_SHA256, secret.as_bytes()),
             issuer: config.jwt.issuer.clone(),
-            expire: config.jwt.expire,
+            token_ttl: config.jwt.expire,
             attempts: Mutex::default(),
-            refused: RateLimited::every(SIGN_INS_NOTED),
-            ledger: Ledger::of(&config.data_path(), told),
-            turn: Arc::new(Semaphore::new(1)),
+            refusal_audit_limit: LogRateLimiter::every(SIGN_IN_AUDIT_INTERVAL),
+            audit_log: AuditLog::open(&config.data_path(), describe),
+            hash_permits: Arc::new(Semaphore::new(1)),
         }
     }
 
     /// Signs in the operator with this name and password. A wrong name takes as long as a wrong password.
-    pub async fn check(&self, from: impl Into<Origin>, name: &str, given: &str) -> Result<Operator, Refused> {
+    pub async fn sign_in(&self, from: impl Into<Origin>, name: &str, candidate: &str) -> Result<Operator, SignInError> {
         let origin = from.into();
         let from = origin.address;
-        if let Err(refused) = self.prove(origin, name, given).await {
-            if refused == Refused::Wrong {
+        if let Err(err) = self.verify_credentials(origin, name, candidate).await {
+            if err == SignInError::InvalidCredentials {
                 tracing::warn!(operator = name, %from, "sign in refused");
-                self.note_refused(from, name);
+                self.audit_refusal(from, name);
             }
-            return Err(refused);
+            return Err(err);
         }
         tracing::info!(operator = name, %from, "signed in");
-        self.ledger.note(name, &Action::SignIn { address: from.to_string().into() }, "");
-        self.operator(name).ok_or(Refused::Wrong)
+        self.audit_log.record(name, &Action::SignIn { address: from.to_string().into() }, "");
+        self.operator(name).ok_or(SignInError::InvalidCredentials)
     }
 
-    fn note_refused(&self, from: IpAddr, name: &str) {
-        if let Some(others) = self.refused.pass() {
-            let given: String = name.chars().take(NAME_MAX).collect();
-            let result = if others == 0 { "refused".to_owned() } else { format!("refused; the log has {others} more") };
-            self.ledger.note("?", &Action::TrySignIn { name: given.into(), address: from.to_string().into() }, &result);
+    fn audit_refusal(&self, address: IpAddr, name: &str) {
+        if let Some(suppressed) = self.refusal_audit_limit.check() {
+            let shortened: String = name.chars().take(AUDITED_NAME_CHARS_MAX).collect();
+            let result = if suppressed == 0 { "refused".to_owned() } else { format!("refused; the log has {suppressed} more") };
+            self.audit_log.record("?", &Action::TrySignIn { name: shortened.into(), address: address.to_string().into() }, &result);
         }
     }
 
     /// Checks name and password without creating a record of the sign-in. The limits on attempts apply here too.
-    pub async fn prove(&self, from: Origin, name: &str, given: &str) -> Result<(), Refused> {
-        self.attempts.lock().begin(Instant::now(), from).map_err(Refused::Wait)?;
+    pub async fn verify_credentials(&self, origin: Origin, name: &str, candidate: &str) -> Result<(), SignInError> {
+        self.attempts.lock().try_attempt(Instant::now(), origin).map_err(SignInError::RateLimited)?;
         let account = self.account(name);
         // Also compare a hash if the name does not exist, so that the response time does not reveal which names exist.
         let hash = match &account {
-            Some(Account::Made(made)) => made.hash.clone(),
-            _ if self.password.is_empty() => self.hash(),
-            _ => self.made.all().into_iter().next().map(|made| made.hash).unwrap_or_default(),
+            Some(Account::Stored(stored)) => stored.hash.clone(),
+            _ if self.admin_password.is_empty() => self.admin_hash(),
+            _ => self.stored.all().into_iter().next().map(|stored| stored.hash).unwrap_or_default(),
         };
-        let by_hash = self.fits(hash, given).await;
-        let fits = match account {
-            Some(Account::Configured(user)) => same(user.password.as_bytes(), given.as_bytes()),
-            Some(Account::Admin) if !self.password.is_empty() => same(self.password.expose().as_bytes(), given.as_bytes()),
-            Some(Account::Made(_) | Account::Admin) => by_hash,
+        let hash_matches = self.verify_hash(hash, candidate).await;
+        let is_valid = match account {
+            Some(Account::Configured(user)) => constant_time_eq(user.password.as_bytes(), candidate.as_bytes()),
+            Some(Account::Admin) if !self.admin_password.is_empty() => {
+                constant_time_eq(self.admin_password.expose().as_bytes(), candidate.as_bytes())
+            }
+            Some(Account::Stored(_) | Account::Admin) => hash_matches,
             None => false,
         };
-        if !fits {
-            return Err(Refused::Wrong);
+        if !is_valid {
+            return Err(SignInError::InvalidCredentials);
         }
-        self.attempts.lock().succeeded(from);
+        self.attempts.lock().record_success(origin);
         Ok(())
     }
 
-    async fn fits(&self, hash: String, given: &str) -> bool {
-        let (given, turn) = (given.to_owned(), Arc::clone(&self.turn).acquire_owned().await);
-        let fits = tokio::task::spawn_blocking(move || {
-            let _turn = turn;
-            password::fits(&hash, &given)
+    async fn verify_hash(&self, hash: String, candidate: &str) -> bool {
+        let (candidate, permit) = (candidate.to_owned(), Arc::clone(&self.hash_permits).acquire_owned().await);
+        let task = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            password::verify(&hash, &candidate)
         });
-        fits.await.unwrap_or(false)
+        task.await.unwrap_or(false)
     }
 
     /// Returns the hash in the password file. Empty: there is none.
-    fn hash(&self) -> String {
-        let hash = self.file.hash().inspect_err(|err| tracing::warn!(%err, "the password of admin cannot be read"));
+    fn admin_hash(&self) -> String {
+        let hash = self.password_file.read_hash().inspect_err(|err| tracing::warn!(%err, "the password of admin cannot be read"));
         hash.ok().flatten().unwrap_or_default()
     }
 
     /// Returns whether no operator has a password yet.
-    pub fn is_closed(&self) -> bool {
-        self.users.is_empty() && !self.has_admin() && self.made.all().is_empty()
+    pub fn has_no_operators(&self) -> bool {
+        self.users.is_empty() && !self.has_admin() && self.stored.all().is_empty()
     }
 
     /// Returns whether [`ADMIN`] has a password, and is not an entry of `auth.users`.
     fn has_admin(&self) -> bool {
-        !self.users.iter().any(|user| &*user.name == ADMIN) && (!self.password.is_empty() || !self.hash().is_empty())
+        !self.users.iter().any(|user| &*user.name == ADMIN) && (!self.admin_password.is_empty() || !self.admin_hash().is_empty())
     }
 
     /// Returns the account with this name. The configuration has priority.
@@ -220,118 +222,119 @@ impl SignIn {
         if name == ADMIN {
             return Some(Account::Admin);
         }
-        self.made.all().into_iter().find(|made| made.name == name).map(Account::Made)
+        self.stored.all().into_iter().find(|stored| stored.name == name).map(Account::Stored)
     }
 
     fn operator(&self, name: &str) -> Option<Operator> {
         let rights = match self.account(name)? {
             Account::Configured(user) => user.rights.clone(),
             Account::Admin => Rights::all(),
-            Account::Made(made) => made.rights(),
+            Account::Stored(stored) => stored.rights(),
         };
         Some(Operator { name: name.into(), rights })
     }
 
-    /// Returns the *mark* of an operator: a keyed hash of the password. Each session contains it, so a new password ends all sessions.
-    fn mark(&self, name: &str) -> String {
+    /// Returns the *fingerprint* of an operator: a keyed hash of the password. Each session contains it, so a new password ends all sessions.
+    fn fingerprint(&self, name: &str) -> String {
         let password = match self.account(name) {
             Some(Account::Configured(user)) => user.password.clone(),
-            Some(Account::Made(made)) => made.mark(),
-            _ if self.password.is_empty() => self.hash(),
-            _ => self.password.expose().to_owned(),
+            Some(Account::Stored(stored)) => stored.fingerprint_input(),
+            _ if self.admin_password.is_empty() => self.admin_hash(),
+            _ => self.admin_password.expose().to_owned(),
         };
-        hex(&hmac::sign(&self.key, format!("{name}\n{password}").as_bytes()).as_ref()[..8])
+        hex(&hmac::sign(&self.signing_key, format!("{name}\n{password}").as_bytes()).as_ref()[..8])
     }
 
-    /// Returns the mark for tokens of programs.
-    fn mark_of_program(&self, name: &str) -> String {
-        format!("program {}", self.mark(name))
+    /// Returns the fingerprint for tokens of programs.
+    fn token_fingerprint(&self, name: &str) -> String {
+        format!("program {}", self.fingerprint(name))
     }
 
-    /// COMPAT: programs that know `jwt.secret` sign tokens for names in `auth.users`, without a mark. Earlier releases did the same.
-    fn may_be_signed_by_others(&self, name: &str) -> bool {
+    /// COMPAT: programs that know `jwt.secret` sign tokens for names in `auth.users`, without a fingerprint. Earlier releases did the same.
+    fn allows_external_tokens(&self, name: &str) -> bool {
         self.users.iter().any(|user| &*user.name == name)
     }
 
-    fn issue(&self, operator: &Operator, time: Duration, mark: String) -> (String, u64) {
-        let now = now();
-        let exp = now.saturating_add(time.as_secs());
-        let claims = Claims { iss: self.issuer.clone(), iat: now, exp, username: operator.name.to_string(), mark };
-        (sign(&self.key, &claims), exp)
+    fn issue(&self, operator: &Operator, ttl: Duration, fingerprint: String) -> (String, u64) {
+        let now_s = now_s();
+        let exp = now_s.saturating_add(ttl.as_secs());
+        let claims = Claims { iss: self.issuer.clone(), iat: now_s, exp, username: operator.name.to_string(), fingerprint };
+        (sign(&self.signing_key, &claims), exp)
     }
 
     /// Creates a token for programs. Returns it with its expiry time. Unit: seconds since 1970.
-    pub fn token(&self, operator: &Operator) -> (String, u64) {
-        self.issue(operator, self.expire, self.mark_of_program(&operator.name))
+    pub fn issue_token(&self, operator: &Operator) -> (String, u64) {
+        self.issue(operator, self.token_ttl, self.token_fingerprint(&operator.name))
     }
 
     /// Creates a session for the pages.
-    pub fn session(&self, operator: &Operator) -> String {
-        self.issue(operator, SESSION_TIME, self.mark(&operator.name)).0
+    pub fn issue_session(&self, operator: &Operator) -> String {
+        self.issue(operator, SESSION_TTL, self.fingerprint(&operator.name)).0
     }
 
     /// Returns the operator of a token for programs. Sessions of the pages are not accepted.
     ///
     /// # Errors
     /// [`TokenError`], with the texts of the original.
-    pub fn bearer(&self, token: &str) -> Result<Operator, TokenError> {
-        let claims = read(&self.key, token, now())?;
-        let holds = if claims.mark.is_empty() {
-            self.may_be_signed_by_others(&claims.username)
+    pub fn verify_token(&self, token: &str) -> Result<Operator, TokenError> {
+        let claims = verify(&self.signing_key, token, now_s())?;
+        let is_valid = if claims.fingerprint.is_empty() {
+            self.allows_external_tokens(&claims.username)
         } else {
-            claims.mark == self.mark_of_program(&claims.username)
+            claims.fingerprint == self.token_fingerprint(&claims.username)
         };
-        self.operator(&claims.username).filter(|_| holds).ok_or(TokenError::Invalid)
+        self.operator(&claims.username).filter(|_| is_valid).ok_or(TokenError::Invalid)
     }
 
     /// Returns the operator of a session. `None`: it is invalid, or the password has changed.
-    pub fn visitor(&self, session: &str) -> Option<Operator> {
-        let claims = read(&self.key, session, now()).ok()?;
-        let holds = !claims.mark.is_empty() && claims.mark == self.mark(&claims.username);
-        self.operator(&claims.username).filter(|_| holds)
+    pub fn verify_session(&self, session: &str) -> Option<Operator> {
+        let claims = verify(&self.signing_key, session, now_s()).ok()?;
+        let is_valid = !claims.fingerprint.is_empty() && claims.fingerprint == self.fingerprint(&claims.username);
+        self.operator(&claims.username).filter(|_| is_valid)
     }
 
     /// Creates a cookie for a browser in which this operator has signed in. It gives no access. Attempts from this browser are counted separately
     /// from those of strangers.
-    pub fn known_browser(&self, operator: &Operator) -> String {
-        self.issue(operator, BROWSER_KNOWN, BROWSER.to_owned()).0
+    pub fn issue_browser_cookie(&self, operator: &Operator) -> String {
+        self.issue(operator, KNOWN_BROWSER_TTL, BROWSER_FINGERPRINT.to_owned()).0
     }
 
     /// Returns the id of a known browser, if its cookie belongs to the operator with this name.
-    pub fn browser(&self, cookie: &str, name: &str) -> Option<u64> {
-        let claims = read(&self.key, cookie, now()).ok()?;
-        (claims.mark == BROWSER && claims.username == name).then(|| fnv1a64(cookie.as_bytes()))
+    pub fn browser_id(&self, cookie: &str, name: &str) -> Option<u64> {
+        let claims = verify(&self.signing_key, cookie, now_s()).ok()?;
+        (claims.fingerprint == BROWSER_FINGERPRINT && claims.username == name).then(|| fnv1a64(cookie.as_bytes()))
     }
 
     /// Returns a node-specific part for the names of cookies. Browsers share cookies between ports, so nodes with the same host name need different
     /// names.
-    pub fn mark_of_cookies(&self) -> String {
-        hex(&hmac::sign(&self.key, b"cookies").as_ref()[..4])
+    pub fn cookie_name_suffix(&self) -> String {
+        hex(&hmac::sign(&self.signing_key, b"cookies").as_ref()[..4])
     }
 
     /// Returns the CSRF token that forms of this session must carry, so that no other site can send them.
-    pub fn form(&self, session: &str) -> String {
-        hex(&hmac::sign(&self.key, format!("form\n{session}").as_bytes()).as_ref()[..16])
+    pub fn csrf_token(&self, session: &str) -> String {
+        hex(&hmac::sign(&self.signing_key, format!("form\n{session}").as_bytes()).as_ref()[..16])
     }
 }
 
-fn now() -> u64 {
+fn now_s() -> u64 {
     u64::try_from(unix_ms()).unwrap_or(0) / 1000
 }
 
-fn random() -> io::Result<String> {
+fn random_secret() -> io::Result<String> {
     let mut bytes = [0; 32];
     getrandom::fill(&mut bytes).map_err(io::Error::other)?;
     Ok(hex(&bytes))
 }
 
 /// Returns the key in the data folder. Creates it if there is none. If two processes do this at the same time, one of them creates it.
-fn secret(folder: &Path) -> io::Result<String> {
+fn load_or_create_secret(folder: &Path) -> io::Result<String> {
     fs::create_dir_all(folder)?;
     let path = folder.join("jwt.secret");
     match OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path) {
         Ok(mut file) => {
-            let written = random().and_then(|made| file.write_all(made.as_bytes()).and_then(|()| file.sync_all()).map(|()| made));
+            let written = random_secret()
+                .and_then(|generated| file.write_all(generated.as_bytes()).and_then(|()| file.sync_all()).map(|()| generated));
             // Remove an incomplete key: otherwise it would stay for ever.
             written.inspect_err(|_| drop(fs::remove_file(&path)))
         }
@@ -348,61 +351,61 @@ fn secret(folder: &Path) -> io::Result<String> {
 mod tests {
     use super::*;
 
-    const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+    const LOCALHOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
-    fn config(data: &Path) -> wk_config::Config {
+    fn config(data_dir: &Path) -> wk_config::Config {
         let users = ["ann:pwd:*", "guest:guest:[*:r]"].map(Secret::new).to_vec();
         let auth = wk_config::Auth { users, ..wk_config::Auth::default() };
-        wk_config::Config { data_dir: data.display().to_string(), auth, ..wk_config::Config::default() }
+        wk_config::Config { data_dir: data_dir.display().to_string(), auth, ..wk_config::Config::default() }
     }
 
     #[tokio::test]
-    async fn people_sign_in_and_their_sessions_end_with_the_password() {
-        let data = tempfile::tempdir().unwrap();
-        let config = config(data.path());
-        let first = PasswordFile::of(&config.data_path()).first().unwrap().unwrap();
-        let sign_in = SignIn::open(&config, |_| String::new());
-        let admin = sign_in.check(HERE, ADMIN, &first).await.unwrap();
+    async fn password_change_invalidates_sessions_and_tokens() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let config = config(data_dir.path());
+        let initial_password = PasswordFile::in_data_dir(&config.data_path()).create_initial().unwrap().unwrap();
+        let auth = Authenticator::open(&config, |_| String::new());
+        let admin = auth.sign_in(LOCALHOST, ADMIN, &initial_password).await.unwrap();
         assert_eq!(admin.rights, Rights::all());
-        assert_eq!(sign_in.check(HERE, "guest", "guest").await.unwrap().rights.to_string(), "*:r");
-        for (name, password) in [("ann", "no"), ("nobody", &first), ("ann", &first), (ADMIN, "")] {
-            assert_eq!(sign_in.check(HERE, name, password).await, Err(Refused::Wrong), "{name}");
+        assert_eq!(auth.sign_in(LOCALHOST, "guest", "guest").await.unwrap().rights.to_string(), "*:r");
+        for (name, password) in [("ann", "no"), ("nobody", &initial_password), ("ann", &initial_password), (ADMIN, "")] {
+            assert_eq!(auth.sign_in(LOCALHOST, name, password).await, Err(SignInError::InvalidCredentials), "{name}");
         }
 
-        let session = sign_in.session(&admin);
-        assert_eq!(SignIn::open(&config, |_| String::new()).visitor(&session).unwrap(), admin, "a restart ends no session");
-        assert_eq!(sign_in.visitor(&sign_in.token(&admin).0), None, "a token of a program is no session");
-        let program = sign_in.token(&admin).0;
-        assert!(sign_in.bearer(&program).is_ok() && sign_in.bearer(&session).is_err());
-        PasswordFile::of(&config.data_path()).set("another").unwrap();
-        assert!(sign_in.visitor(&session).is_none() && sign_in.bearer(&program).is_err());
+        let session = auth.issue_session(&admin);
+        assert_eq!(Authenticator::open(&config, |_| String::new()).verify_session(&session).unwrap(), admin, "a restart ends no session");
+        assert_eq!(auth.verify_session(&auth.issue_token(&admin).0), None, "a token of a program is no session");
+        let token = auth.issue_token(&admin).0;
+        assert!(auth.verify_token(&token).is_ok() && auth.verify_token(&session).is_err());
+        PasswordFile::in_data_dir(&config.data_path()).set("another").unwrap();
+        assert!(auth.verify_session(&session).is_none() && auth.verify_token(&token).is_err());
 
-        let ann = sign_in.check(HERE, "ann", "pwd").await.unwrap();
-        let (program, by_others) = (sign_in.token(&ann).0, sign_in.issue(&ann, SESSION_TIME, String::new()).0);
+        let ann = auth.sign_in(LOCALHOST, "ann", "pwd").await.unwrap();
+        let (token, external_token) = (auth.issue_token(&ann).0, auth.issue(&ann, SESSION_TTL, String::new()).0);
         let mut changed = config.clone();
         changed.auth.users = vec![Secret::new("ann:new:*")];
         assert!(
-            sign_in.bearer(&program).is_ok() && SignIn::open(&changed, |_| String::new()).bearer(&program).is_err(),
+            auth.verify_token(&token).is_ok() && Authenticator::open(&changed, |_| String::new()).verify_token(&token).is_err(),
             "it ends with the password"
         );
-        assert!(SignIn::open(&changed, |_| String::new()).bearer(&by_others).is_ok());
+        assert!(Authenticator::open(&changed, |_| String::new()).verify_token(&external_token).is_ok());
     }
 
     #[tokio::test]
-    async fn who_guesses_has_to_wait() {
-        let data = tempfile::tempdir().unwrap();
-        let sign_in = SignIn::open(&config(data.path()), |_| String::new());
+    async fn failed_sign_ins_are_rate_limited_except_known_browsers() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let auth = Authenticator::open(&config(data_dir.path()), |_| String::new());
         for _ in 0..5 {
-            assert_eq!(sign_in.check(HERE, "ann", "no").await, Err(Refused::Wrong));
+            assert_eq!(auth.sign_in(LOCALHOST, "ann", "no").await, Err(SignInError::InvalidCredentials));
         }
-        assert!(matches!(sign_in.check(HERE, "ann", "pwd").await, Err(Refused::Wait(_))));
-        assert_eq!(sign_in.ledger.read(|entry| entry.has("refused"), i64::MAX, 9).len(), 1, "strangers do not fill the ledger");
-        let elsewhere = IpAddr::from([10, 0, 0, 1]);
-        let ann = sign_in.check(elsewhere, "ann", "pwd").await.unwrap();
-        let cookie = sign_in.known_browser(&ann);
-        assert!(sign_in.visitor(&cookie).is_none() && sign_in.bearer(&cookie).is_err(), "it gives no access");
-        assert_eq!(sign_in.browser(&cookie, "guest"), None);
-        let known = Origin { address: HERE, browser: sign_in.browser(&cookie, "ann") };
-        assert!(sign_in.check(known, "ann", "pwd").await.is_ok(), "in the browser of an operator, behind the same proxy");
+        assert!(matches!(auth.sign_in(LOCALHOST, "ann", "pwd").await, Err(SignInError::RateLimited(_))));
+        assert_eq!(auth.audit_log.read(|entry| entry.contains_text("refused"), i64::MAX, 9).len(), 1, "strangers do not fill the ledger");
+        let other_ip = IpAddr::from([10, 0, 0, 1]);
+        let ann = auth.sign_in(other_ip, "ann", "pwd").await.unwrap();
+        let cookie = auth.issue_browser_cookie(&ann);
+        assert!(auth.verify_session(&cookie).is_none() && auth.verify_token(&cookie).is_err(), "it gives no access");
+        assert_eq!(auth.browser_id(&cookie, "guest"), None);
+        let known_origin = Origin { address: LOCALHOST, browser: auth.browser_id(&cookie, "ann") };
+        assert!(auth.sign_in(known_origin, "ann", "pwd").await.is_ok(), "in the browser of an operator, behind the same proxy");
     }
 }

@@ -13,41 +13,42 @@ use tonic::{Code, Response, Status as Refusal};
 use wk_proto::plugin::v1 as pb;
 use wk_proto::plugin::v1::host_client::HostClient;
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
-use wk_rpc::{Neighbour, TableWatch};
+use wk_rpc::{LocalDaemon, TableWatch};
 use wk_types::{Daemon, NodeId};
 
 use crate::dto::{Configured, InstalledPlugin, Json, PluginCalls, PluginField, PluginInfo, PluginTemplate, Status};
 use crate::error::ApiError;
-use crate::limits::{PLUGIN_CALL_DEADLINE, PLUGIN_HOST_WITHIN};
+use crate::limits::{PLUGIN_CALL_DEADLINE, PLUGIN_HOST_CONNECT_TIMEOUT};
 use crate::text::{rfc3339, unix_ms};
 
 /// The plugin host of this node. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct PluginHost(Neighbour);
+pub struct PluginHost(LocalDaemon);
 
 impl PluginHost {
     /// Finds the plugin host in `table`.
     pub fn new(table: TableWatch) -> Self {
-        Self(Neighbour::new(Daemon::PluginHost, table))
+        Self(LocalDaemon::new(Daemon::PluginHost, table))
     }
 
-    /// Makes one call. If the plugin host is being replaced, waits up to [`PLUGIN_HOST_WITHIN`] for the new one.
+    /// Makes one call. If the plugin host is being replaced, waits up to [`PLUGIN_HOST_CONNECT_TIMEOUT`] for the new one.
     pub async fn call<T, F>(&self, call: impl FnOnce(HostClient<Channel>) -> F + Send) -> Result<T, Refusal>
     where
         F: Future<Output = Result<Response<T>, Refusal>> + Send,
     {
-        let away = || Refusal::unavailable("the plugin host does not run");
-        let channel = timeout(PLUGIN_HOST_WITHIN, self.0.connect()).await.map_err(|_| away())?.map_err(|_| away())?;
+        let unavailable = || Refusal::unavailable("the plugin host does not run");
+        let channel =
+            timeout(PLUGIN_HOST_CONNECT_TIMEOUT, self.0.connect()).await.map_err(|_| unavailable())?.map_err(|_| unavailable())?;
         let client = HostClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let answer = timeout(PLUGIN_CALL_DEADLINE, call(client)).await;
-        answer.map_err(|_| Refusal::deadline_exceeded("the plugin host does not answer in time"))?.map(Response::into_inner)
+        let response = timeout(PLUGIN_CALL_DEADLINE, call(client)).await;
+        response.map_err(|_| Refusal::deadline_exceeded("the plugin host does not answer in time"))?.map(Response::into_inner)
     }
 }
 
 /// Notifies the plugin host that the bindings of users to plugins have changed. When this returns, the next message uses the change. A plugin host
 /// that is not running reads the change when it starts. `no`: the plugin to which a user was just bound; empty after an unbind.
-pub async fn rebound(host: &PluginHost, no: &str) {
-    if !host.0.is_there() {
+pub async fn notify_bindings_changed(host: &PluginHost, no: &str) {
+    if !host.0.is_running() {
         return;
     }
     if let Err(err) = host.call(|mut host| async move { host.rebound(pb::ReboundRequest {}).await }).await {
@@ -64,31 +65,31 @@ pub async fn rebound(host: &PluginHost, no: &str) {
 }
 
 /// Converts a refusal of the plugin host. Its text is for people, so the caller gets it unchanged.
-fn refused(refusal: &Refusal) -> ApiError {
+fn to_api_error(refusal: &Refusal) -> ApiError {
     tracing::warn!(code = ?refusal.code(), why = refusal.message(), "request about plugins failed");
     ApiError::Refused(Cow::Owned(refusal.message().to_owned()))
 }
 
-/// `GET /plugins`. `ai`: only plugins that answer for users.
-pub async fn list(host: &PluginHost, node: NodeId, ai: bool) -> Result<Vec<PluginInfo>, ApiError> {
+/// `GET /plugins`. `only_ai`: only plugins that answer for users.
+pub async fn list(host: &PluginHost, node: NodeId, only_ai: bool) -> Result<Vec<PluginInfo>, ApiError> {
     let request = pb::ListRequest::default();
-    let reply = host.call(|mut host| async move { host.list(request).await }).await.map_err(|err| refused(&err))?;
+    let reply = host.call(|mut host| async move { host.list(request).await }).await.map_err(|err| to_api_error(&err))?;
     let now_ms = unix_ms();
-    let shown = reply.plugins.into_iter().map(|plugin| shown(plugin, node, now_ms));
-    Ok(shown.filter(|plugin| !ai || plugin.is_ai == 1).collect())
+    let plugins = reply.plugins.into_iter().map(|plugin| describe_plugin(plugin, node, now_ms));
+    Ok(plugins.filter(|plugin| !only_ai || plugin.is_ai == 1).collect())
 }
 
-fn shown(plugin: pb::Plugin, node: NodeId, now_ms: i64) -> PluginInfo {
-    let time = |ms: i64| if ms == 0 { String::new() } else { rfc3339(ms) };
-    let calls = |calls: pb::Calls| PluginCalls {
-        method: calls.method,
-        calls: calls.calls,
-        failed: calls.failed,
-        median_us: calls.median_us,
-        p99_us: calls.p99_us,
-        waiting: calls.waiting,
-        dropped: calls.dropped,
-        paused: calls.paused,
+fn describe_plugin(plugin: pb::Plugin, node: NodeId, now_ms: i64) -> PluginInfo {
+    let format_time = |ms: i64| if ms == 0 { String::new() } else { rfc3339(ms) };
+    let call_stats = |call_stats: pb::Calls| PluginCalls {
+        method: call_stats.method,
+        calls: call_stats.calls,
+        failed: call_stats.failed,
+        median_us: call_stats.median_us,
+        p99_us: call_stats.p99_us,
+        waiting: call_stats.waiting,
+        dropped: call_stats.dropped,
+        paused: call_stats.paused,
     };
     let uptime_ms = if plugin.pid == 0 { 0 } else { now_ms - plugin.started_at_ms };
     PluginInfo {
@@ -110,66 +111,66 @@ fn shown(plugin: pb::Plugin, node: NodeId, now_ms: i64) -> PluginInfo {
             fields: plugin.template.into_iter().map(|f| PluginField { name: f.name, kind: f.r#type, label: f.label }).collect(),
         },
         config: if plugin.config.is_empty() { None } else { Some(Json(plugin.config)) },
-        created_at: time(plugin.created_at_ms),
-        updated_at: time(plugin.updated_at_ms),
+        created_at: format_time(plugin.created_at_ms),
+        updated_at: format_time(plugin.updated_at_ms),
         pid: plugin.pid,
         uptime_s: u64::try_from(uptime_ms / 1000).unwrap_or(0),
         restarts: plugin.restarts,
         last_error: plugin.last_error,
-        last_seen_at: time(plugin.last_seen_at_ms),
+        last_seen_at: format_time(plugin.last_seen_at_ms),
         external: plugin.external,
         enabled: plugin.enabled,
-        stats: plugin.calls.into_iter().map(calls).collect(),
+        stats: plugin.calls.into_iter().map(call_stats).collect(),
     }
 }
 
 /// `POST /pluginconfig/{no}`.
-pub async fn configure(host: &PluginHost, no: &str, config: Json) -> Result<Configured, ApiError> {
+pub async fn configure(host: &PluginHost, plugin_no: &str, config: Json) -> Result<Configured, ApiError> {
     let config = if matches!(config.0.as_str(), "" | "null") { "{}".to_owned() } else { config.0 };
-    let request = pb::ConfigureRequest { no: no.to_owned(), config };
-    let reply = host.call(|mut host| async move { host.configure(request).await }).await.map_err(|err| refused(&err))?;
+    let request = pb::ConfigureRequest { no: plugin_no.to_owned(), config };
+    let reply = host.call(|mut host| async move { host.configure(request).await }).await.map_err(|err| to_api_error(&err))?;
     Ok(Configured { status: 200, pushed: reply.pushed })
 }
 
 /// `POST /plugin/uninstall`.
-pub async fn uninstall(host: &PluginHost, no: String, purge: bool) -> Result<Status, ApiError> {
-    let request = pb::UninstallRequest { no: wanted(no)?, purge };
-    host.call(|mut host| async move { host.uninstall(request).await }).await.map_err(|err| refused(&err))?;
+pub async fn uninstall(host: &PluginHost, plugin_no: String, purge: bool) -> Result<Status, ApiError> {
+    let request = pb::UninstallRequest { no: require_plugin_no(plugin_no)?, purge };
+    host.call(|mut host| async move { host.uninstall(request).await }).await.map_err(|err| to_api_error(&err))?;
     Ok(Status::OK)
 }
 
 /// `POST /plugin/install`.
 pub async fn install(host: &PluginHost, url: String) -> Result<InstalledPlugin, ApiError> {
     let request = pb::InstallRequest { url };
-    let reply = host.call(|mut host| async move { host.install(request).await }).await.map_err(|err| refused(&err))?;
+    let reply = host.call(|mut host| async move { host.install(request).await }).await.map_err(|err| to_api_error(&err))?;
     Ok(InstalledPlugin { status: 200, name: reply.name })
 }
 
 /// `POST /plugin/restart`.
-pub async fn restart(host: &PluginHost, no: String) -> Result<Status, ApiError> {
-    let request = pb::RestartRequest { no: wanted(no)? };
-    host.call(|mut host| async move { host.restart(request).await }).await.map_err(|err| refused(&err))?;
+pub async fn restart(host: &PluginHost, plugin_no: String) -> Result<Status, ApiError> {
+    let request = pb::RestartRequest { no: require_plugin_no(plugin_no)? };
+    host.call(|mut host| async move { host.restart(request).await }).await.map_err(|err| to_api_error(&err))?;
     Ok(Status::OK)
 }
 
 /// `POST /plugin/enable` and `/plugin/disable`.
-pub async fn enable(host: &PluginHost, no: String, enabled: bool) -> Result<Status, ApiError> {
-    let request = pb::EnableRequest { no: wanted(no)?, enabled };
-    host.call(|mut host| async move { host.enable(request).await }).await.map_err(|err| refused(&err))?;
+pub async fn enable(host: &PluginHost, plugin_no: String, enabled: bool) -> Result<Status, ApiError> {
+    let request = pb::EnableRequest { no: require_plugin_no(plugin_no)?, enabled };
+    host.call(|mut host| async move { host.enable(request).await }).await.map_err(|err| to_api_error(&err))?;
     Ok(Status::OK)
 }
 
 /// `GET /plugin/log`.
-pub async fn log(host: &PluginHost, no: &str, lines: u32) -> Result<Vec<String>, ApiError> {
-    let request = pb::LogRequest { no: wanted(no.to_owned())?, lines };
-    Ok(host.call(|mut host| async move { host.log(request).await }).await.map_err(|err| refused(&err))?.lines)
+pub async fn log(host: &PluginHost, plugin_no: &str, lines: u32) -> Result<Vec<String>, ApiError> {
+    let request = pb::LogRequest { no: require_plugin_no(plugin_no.to_owned())?, lines };
+    Ok(host.call(|mut host| async move { host.log(request).await }).await.map_err(|err| to_api_error(&err))?.lines)
 }
 
-fn wanted(no: String) -> Result<String, ApiError> {
-    if no.is_empty() { Err(ApiError::text("plugin_no is required")) } else { Ok(no) }
+fn require_plugin_no(plugin_no: String) -> Result<String, ApiError> {
+    if plugin_no.is_empty() { Err(ApiError::bad_request("plugin_no is required")) } else { Ok(plugin_no) }
 }
 
 /// Whether a refusal means that the plugin is missing or not running.
-fn is_absent(refusal: &Refusal) -> bool {
+fn is_plugin_absent(refusal: &Refusal) -> bool {
     matches!(refusal.code(), Code::NotFound | Code::Unavailable | Code::FailedPrecondition)
 }

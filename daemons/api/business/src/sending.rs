@@ -9,25 +9,25 @@ use wk_types::channel::{CMD_SUFFIX, ONLINE_CMD_CHANNEL, SYSTEM_DEVICE_ID, has_sp
 use wk_types::limits::{ID_BYTES_MAX, PAYLOAD_BYTES_MAX};
 use wk_types::{ChannelKey, ChannelType, ConnId, MessageId, Reason, SYSTEM_UID};
 
-use crate::channels::set_temporary;
+use crate::channels::set_temp_members;
 use crate::dto::{MessageSend, MessageSendBatch, SendHeader, Sent, SentBatch, SentMessage, Status};
-use crate::error::{ApiError, internal};
-use crate::events::append::register;
+use crate::error::{ApiError, internal_error};
+use crate::events::append::register_stream;
 use crate::events::idle;
-use crate::history::reference;
-use crate::limits::{COMMAND_RECEIVERS_BYTES, HINT_WITHIN, SENDBATCH_PARALLEL, SENDBATCH_TIME};
+use crate::history::channel_ref;
+use crate::limits::{COMMAND_RECEIVERS_BYTES, DIAGNOSTIC_TIMEOUT, SENDBATCH_CONCURRENCY, SENDBATCH_TIME_LIMIT};
 use crate::node::{Node, NodeError};
-use crate::tags::{channel_of as channel_of_tag, members};
+use crate::tags::{decode_key as channel_of_tag, read_receivers};
 use crate::text::{fnv1a64, hex};
 
-const CANNOT: &str = "无法处理发送消息请求！";
+const INVALID_TARGET: &str = "无法处理发送消息请求！";
 pub(crate) const ID_ILLEGAL: &str = "频道ID不合法！";
 const PAYLOAD_EMPTY: &str = "payload不能为空！";
-pub(crate) const PAYLOAD_LARGE: &str = "payload过大！";
-const NOT_SENT: &str = "发送消息失败！";
-const NOT_SETTLED: &str = "发送消息超时！";
+pub(crate) const PAYLOAD_TOO_LARGE: &str = "payload过大！";
+const SEND_FAILED: &str = "发送消息失败！";
+const SEND_TIMED_OUT: &str = "发送消息超时！";
 /// Text of a refused message in a batch, followed by the reason code.
-const REFUSED: &str = "消息被拒绝！reason ";
+const REFUSED_PREFIX: &str = "消息被拒绝！reason ";
 /// In Chinese and English, because people read it while they migrate to this server.
 const IMPORTING: &str = "频道正在导入历史消息，暂时不能发送！ An import has closed this channel until it has the old messages; `wkctl import` shows how far it is, `wkctl import --stop` opens it";
 pub(crate) const BUSY: &str = "系统繁忙，请稍后重试！";
@@ -41,19 +41,19 @@ pub const SYNC_ONCE: u8 = 4;
 
 const _: () = assert!(!SYSTEM_DEVICE_ID.is_empty(), "a ChannelSend with system_device stands for this device");
 
-/// Answer of `/message/send`.
+/// Response of `/message/send`.
 #[derive(Debug, PartialEq, Eq)]
-pub enum SendAnswer {
+pub enum SendResponse {
     /// The message went to a channel, or was refused.
     Channel(Sent),
     /// The message went to a list of users.
     Subscribers(Status),
 }
 
-impl SendAnswer {
+impl SendResponse {
     /// Reason why a rule, a hook or a plugin refused the message. `None`: it was sent.
     #[must_use]
-    pub fn refused(&self) -> Option<Reason> {
+    pub fn refusal_reason(&self) -> Option<Reason> {
         match self {
             Self::Channel(sent) => sent.data.reason.map(Reason),
             Self::Subscribers(_) => None,
@@ -63,10 +63,10 @@ impl SendAnswer {
 
 /// Message that is ready to be sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Outgoing {
+struct OutgoingMessage {
     channel: ChannelKey,
     /// Channel id as the sender named it. Empty if it can be derived from the internal id.
-    named: String,
+    external_id: String,
     flags: u8,
     setting: u8,
     expire: u32,
@@ -77,83 +77,84 @@ struct Outgoing {
 
 /// How the message of a `/message/send` request is delivered.
 #[derive(Debug, PartialEq, Eq)]
-enum Plan {
-    Channel(Outgoing),
+enum DeliveryPlan {
+    Channel(OutgoingMessage),
     /// Stored command to these users, through a temporary channel with this base id.
     Subscribers {
-        temporary: String,
+        temp_channel_id: String,
         members: Vec<String>,
-        message: Outgoing,
+        message: OutgoingMessage,
     },
     /// Message that is not stored, to the users of a tag.
     Tagged {
         tag: ChannelKey,
-        message: Outgoing,
+        message: OutgoingMessage,
     },
     /// Command that is not stored, to those of these users who are online.
     Online {
         receivers: Vec<String>,
-        message: Outgoing,
+        message: OutgoingMessage,
     },
 }
 
-/// `POST /message/send`. Returns when the message is stored, or refused by the rules. COMPAT: both answers have status 200.
+/// `POST /message/send`. Returns when the message is stored, or refused by the rules. COMPAT: both responses have status 200.
 ///
 /// # Errors
 /// [`ApiError`] for an illegal request, when the message was not stored, or after a timeout. After a timeout it may still be stored.
-pub async fn send(node: &dyn Node, request: MessageSend) -> Result<SendAnswer, ApiError> {
-    send_numbered(node, request, fresh_number()).await
+pub async fn send(node: &dyn Node, request: MessageSend) -> Result<SendResponse, ApiError> {
+    send_idempotent(node, request, new_client_msg_no()).await
 }
 
-/// Like [`send`]. `number` is used as the client number if the request has none. A retry uses the same number, so that the message is stored once.
+/// Like [`send`]. `default_msg_no` is used as the client number if the request has none. A retry uses the same number, so that the message is stored once.
 ///
 /// # Errors
 /// Same as [`send`].
-pub async fn send_numbered(node: &dyn Node, request: MessageSend, number: String) -> Result<SendAnswer, ApiError> {
-    match plan(request, number)? {
-        Plan::Channel(message) => {
-            let (message_id, reason) = hand_over(node, &message, &[]).await.map_err(|err| not_settled(&err))?;
+pub async fn send_idempotent(node: &dyn Node, request: MessageSend, default_msg_no: String) -> Result<SendResponse, ApiError> {
+    match plan_delivery(request, default_msg_no)? {
+        DeliveryPlan::Channel(message) => {
+            let (message_id, reason) = dispatch(node, &message, &[]).await.map_err(|err| send_error(&err))?;
             if message.setting & SETTING_STREAM != 0 && reason.is_none() {
-                let is_awaited = message.flags & (NO_PERSIST | SYNC_ONCE) == 0 && idle::has_content(&message.payload);
-                let register = register(node, &message.channel, &message.from_uid, &message.client_msg_no, message_id, is_awaited);
-                register.await.map_err(|err| not_settled(&err))?;
+                let needs_idle_timeout = message.flags & (NO_PERSIST | SYNC_ONCE) == 0 && idle::has_content(&message.payload);
+                let register =
+                    register_stream(node, &message.channel, &message.from_uid, &message.client_msg_no, message_id, needs_idle_timeout);
+                register.await.map_err(|err| send_error(&err))?;
             }
-            Ok(told(message.client_msg_no, message_id, reason))
+            Ok(channel_response(message.client_msg_no, message_id, reason))
         }
-        Plan::Subscribers { temporary, members, message } => {
-            set_temporary(node, &temporary, &members).await?;
-            let sent = hand_over(node, &message, &[]).await.map_err(|err| not_settled(&err))?;
-            Ok(told_users(message.client_msg_no, sent))
+        DeliveryPlan::Subscribers { temp_channel_id, members, message } => {
+            set_temp_members(node, &temp_channel_id, &members).await?;
+            let sent = dispatch(node, &message, &[]).await.map_err(|err| send_error(&err))?;
+            Ok(subscribers_response(message.client_msg_no, sent))
         }
-        Plan::Tagged { tag, message } => {
-            let receivers = receivers(members(node, &tag).await?);
-            let (message_id, reason) = hand_over_parts(node, &message, &receivers).await?;
-            Ok(told(message.client_msg_no, message_id, reason))
+        DeliveryPlan::Tagged { tag, message } => {
+            let receivers = normalize_receivers(read_receivers(node, &tag).await?);
+            let (message_id, reason) = dispatch_chunked(node, &message, &receivers).await?;
+            Ok(channel_response(message.client_msg_no, message_id, reason))
         }
-        Plan::Online { receivers, message } => {
-            let sent = hand_over_parts(node, &message, &receivers).await?;
-            Ok(told_users(message.client_msg_no, sent))
+        DeliveryPlan::Online { receivers, message } => {
+            let sent = dispatch_chunked(node, &message, &receivers).await?;
+            Ok(subscribers_response(message.client_msg_no, sent))
         }
     }
 }
 
-fn told(client_msg_no: String, message_id: i64, reason: Option<u8>) -> SendAnswer {
+fn channel_response(client_msg_no: String, message_id: i64, reason: Option<u8>) -> SendResponse {
     let data = SentMessage { client_msg_no, message_id, message_idstr: message_id.to_string(), reason };
-    SendAnswer::Channel(Sent { status: 200, data })
+    SendResponse::Channel(Sent { status: 200, data })
 }
 
-/// COMPAT: the answer about a command to users has no `data`, except when the command was refused.
-fn told_users(client_msg_no: String, (message_id, reason): (MessageId, Option<u8>)) -> SendAnswer {
-    if reason.is_some() { told(client_msg_no, message_id, reason) } else { SendAnswer::Subscribers(Status::OK) }
+/// COMPAT: the response about a command to users has no `data`, except when the command was refused.
+fn subscribers_response(client_msg_no: String, (message_id, reason): (MessageId, Option<u8>)) -> SendResponse {
+    if reason.is_some() { channel_response(client_msg_no, message_id, reason) } else { SendResponse::Subscribers(Status::OK) }
 }
 
 /// `POST /message/sendbatch`: sends one person message to each user. An invalid uid or a refused message fails only for that user. Users whose
-/// message was not started within [`SENDBATCH_TIME`] fail too. `number`: base of the client numbers of the messages. A retry uses the same one.
+/// message was not started within [`SENDBATCH_TIME_LIMIT`] fail too. `base_msg_no`: base of the client numbers of the messages. A retry uses the same one.
 ///
 /// # Errors
 /// [`ApiError`] for an illegal request.
-pub async fn send_batch(node: &dyn Node, request: MessageSendBatch, number: &str) -> Result<SentBatch, ApiError> {
-    let refuse = |text| Err(ApiError::text(text));
+pub async fn send_batch(node: &dyn Node, request: MessageSendBatch, base_msg_no: &str) -> Result<SentBatch, ApiError> {
+    let refuse = |text| Err(ApiError::bad_request(text));
     if request.from_uid.trim().is_empty() {
         return refuse("from_uid不能为空！");
     }
@@ -163,7 +164,7 @@ pub async fn send_batch(node: &dyn Node, request: MessageSendBatch, number: &str
     if request.payload.0.is_empty() {
         return refuse(PAYLOAD_EMPTY);
     }
-    let one = |uid: &str| MessageSend {
+    let request_for = |uid: &str| MessageSend {
         header: request.header.clone(),
         from_uid: request.from_uid.clone(),
         channel_id: uid.to_owned(),
@@ -172,31 +173,35 @@ pub async fn send_batch(node: &dyn Node, request: MessageSendBatch, number: &str
         ..MessageSend::default()
     };
     // COMPAT: blank uids are skipped, and are not reported as failed.
-    let named: Vec<String> = request.subscribers.iter().filter(|uid| !uid.trim().is_empty()).cloned().collect();
-    let until = Instant::now() + SENDBATCH_TIME;
-    let sends = named.into_iter().enumerate().map(|(place, uid)| {
-        let (message, number) = (one(&uid), numbered(number, place));
+    let uids: Vec<String> = request.subscribers.iter().filter(|uid| !uid.trim().is_empty()).cloned().collect();
+    let deadline = Instant::now() + SENDBATCH_TIME_LIMIT;
+    let sends = uids.into_iter().enumerate().map(|(index, uid)| {
+        let (message, base_msg_no) = (request_for(&uid), batch_client_msg_no(base_msg_no, index));
         async move {
-            let sent = if Instant::now() < until { send_numbered(node, message, number).await } else { Err(ApiError::text(BUSY)) };
-            let failed = match sent {
-                Ok(sent) => sent.refused().map(|reason| format!("{REFUSED}{}", reason.0)),
+            let sent = if Instant::now() < deadline {
+                send_idempotent(node, message, base_msg_no).await
+            } else {
+                Err(ApiError::bad_request(BUSY))
+            };
+            let failure = match sent {
+                Ok(sent) => sent.refusal_reason().map(|reason| format!("{REFUSED_PREFIX}{}", reason.0)),
                 Err(err) => Some(err.to_string()),
             };
-            (uid, failed)
+            (uid, failure)
         }
     });
-    let results: Vec<_> = stream::iter(sends).buffered(SENDBATCH_PARALLEL).collect().await;
-    let mut answer = SentBatch::default();
-    for (uid, why) in results.into_iter().filter_map(|(uid, failed)| Some((uid, failed?))) {
-        answer.fail_uids.push(uid);
-        answer.reason.push(why);
+    let results: Vec<_> = stream::iter(sends).buffered(SENDBATCH_CONCURRENCY).collect().await;
+    let mut response = SentBatch::default();
+    for (uid, reason) in results.into_iter().filter_map(|(uid, failure)| Some((uid, failure?))) {
+        response.fail_uids.push(uid);
+        response.reason.push(reason);
     }
-    Ok(answer)
+    Ok(response)
 }
 
-/// Validates a request, in the same order as the original server, and builds internal ids. `number`: client number, if the request has none.
-fn plan(request: MessageSend, number: String) -> Result<Plan, ApiError> {
-    let refuse = |text| Err(ApiError::text(text));
+/// Validates a request, in the same order as the original server, and builds internal ids. `default_msg_no`: client number, if the request has none.
+fn plan_delivery(request: MessageSend, default_msg_no: String) -> Result<DeliveryPlan, ApiError> {
+    let refuse = |text| Err(ApiError::bad_request(text));
     if request.payload.0.is_empty() {
         return refuse(PAYLOAD_EMPTY);
     }
@@ -204,22 +209,22 @@ fn plan(request: MessageSend, number: String) -> Result<Plan, ApiError> {
     let has_members = !request.subscribers.is_empty();
     // A request names either a channel or users. Only commands can go to a list of users.
     if has_channel == has_members || has_members && request.header.sync_once != 1 {
-        return refuse(CANNOT);
+        return refuse(INVALID_TARGET);
     }
     if request.payload.0.len() > PAYLOAD_BYTES_MAX {
-        return refuse(PAYLOAD_LARGE);
+        return refuse(PAYLOAD_TOO_LARGE);
     }
     let from_uid = if request.from_uid.trim().is_empty() { SYSTEM_UID.to_owned() } else { request.from_uid };
     if from_uid.len() > ID_BYTES_MAX || request.client_msg_no.len() > ID_BYTES_MAX || request.channel_id.len() > ID_BYTES_MAX {
         return refuse(ID_ILLEGAL);
     }
     // The caller's number is used only for a message to a channel. Commands to users get a new number.
-    let own_number = has_channel && !request.client_msg_no.trim().is_empty();
-    let client_msg_no = if own_number { request.client_msg_no } else { number };
-    let mut message = Outgoing {
+    let use_caller_msg_no = has_channel && !request.client_msg_no.trim().is_empty();
+    let client_msg_no = if use_caller_msg_no { request.client_msg_no } else { default_msg_no };
+    let mut message = OutgoingMessage {
         channel: ChannelKey::new("", ChannelType::TEMP),
-        named: String::new(),
-        flags: flags(&request.header),
+        external_id: String::new(),
+        flags: header_flags(&request.header),
         setting: if request.is_stream == 1 { SETTING_STREAM } else { 0 },
         expire: request.expire,
         from_uid,
@@ -227,35 +232,35 @@ fn plan(request: MessageSend, number: String) -> Result<Plan, ApiError> {
         payload: request.payload.0,
     };
     if has_channel {
-        let (channel, named) =
-            channel_of(&request.channel_id, ChannelType(request.channel_type), &message.from_uid, request.header.sync_once == 1)?;
+        let (channel, external_id) =
+            resolve_channel(&request.channel_id, ChannelType(request.channel_type), &message.from_uid, request.header.sync_once == 1)?;
         message.channel = channel;
-        message.named = named;
+        message.external_id = external_id;
         // COMPAT: only this channel can use a tag. All others use their members.
         let is_online = request.header.no_persist == 1 && &*message.channel.id == ONLINE_CMD_CHANNEL;
         return Ok(match channel_of_tag(&request.tag_key).filter(|_| is_online) {
-            Some(tag) => Plan::Tagged { tag, message },
-            None => Plan::Channel(message),
+            Some(tag) => DeliveryPlan::Tagged { tag, message },
+            None => DeliveryPlan::Channel(message),
         });
     }
     if request.header.no_persist == 1 {
         message.channel = ChannelKey::new(ONLINE_CMD_CHANNEL, ChannelType::TEMP);
-        return Ok(Plan::Online { receivers: receivers(request.subscribers), message });
+        return Ok(DeliveryPlan::Online { receivers: normalize_receivers(request.subscribers), message });
     }
-    let temporary = fnv1a64(request.subscribers.join(",").as_bytes()).to_string();
-    message.channel = ChannelKey::new(format!("{temporary}{CMD_SUFFIX}"), ChannelType::TEMP);
-    Ok(Plan::Subscribers { temporary, members: receivers(request.subscribers), message })
+    let temp_channel_id = fnv1a64(request.subscribers.join(",").as_bytes()).to_string();
+    message.channel = ChannelKey::new(format!("{temp_channel_id}{CMD_SUFFIX}"), ChannelType::TEMP);
+    Ok(DeliveryPlan::Subscribers { temp_channel_id, members: normalize_receivers(request.subscribers), message })
 }
 
 /// Removes repeated uids and keeps the order. Empty and overlong uids are removed too, because no such user can log in.
-fn receivers(subscribers: Vec<String>) -> Vec<String> {
+fn normalize_receivers(subscribers: Vec<String>) -> Vec<String> {
     let mut seen = std::collections::HashSet::new();
     subscribers.into_iter().filter(|uid| !uid.is_empty() && uid.len() <= ID_BYTES_MAX && seen.insert(uid.clone())).collect()
 }
 
 /// Splits receivers into parts of limited size, in order. Each part is sent in an item of its own. Without receivers there is no part.
-fn parts(receivers: &[String]) -> Vec<&[String]> {
-    let mut parts = Vec::new();
+fn split_receivers(receivers: &[String]) -> Vec<&[String]> {
+    let mut chunks = Vec::new();
     let mut rest = receivers;
     let mut end = 0;
     let mut bytes = 0;
@@ -263,39 +268,39 @@ fn parts(receivers: &[String]) -> Vec<&[String]> {
         bytes += uid.len();
         end += 1;
         if bytes > COMMAND_RECEIVERS_BYTES || end == rest.len() {
-            let (part, others) = rest.split_at(end);
-            parts.push(part);
+            let (chunk, others) = rest.split_at(end);
+            chunks.push(chunk);
             rest = others;
             end = 0;
             bytes = 0;
         }
     }
-    parts
+    chunks
 }
 
 /// Returns the internal channel of a message, and the id as the sender named it if that cannot be derived.
-fn channel_of(named: &str, kind: ChannelType, from_uid: &str, sync_once: bool) -> Result<(ChannelKey, String), ApiError> {
+fn resolve_channel(external_id: &str, kind: ChannelType, from_uid: &str, sync_once: bool) -> Result<(ChannelKey, String), ApiError> {
     // An agent answers with the internal id of the channel, which contains an `@` (`docs/protocol/semantics.md` §1).
-    let is_pair = kind == ChannelType::AGENT && person_parts(named).is_some_and(|(a, b)| a == from_uid || b == from_uid);
-    if has_special_chars(named) && !is_pair {
-        return Err(ApiError::text(ID_ILLEGAL));
+    let is_internal_agent_id = kind == ChannelType::AGENT && person_parts(external_id).is_some_and(|(a, b)| a == from_uid || b == from_uid);
+    if has_special_chars(external_id) && !is_internal_agent_id {
+        return Err(ApiError::bad_request(ID_ILLEGAL));
     }
-    let mut id = internal_id(kind, named, from_uid).into_owned();
-    let own_log = kind != ChannelType::TEMP && named != ONLINE_CMD_CHANNEL;
-    if sync_once && own_log && !id.ends_with(CMD_SUFFIX) {
+    let mut id = internal_id(kind, external_id, from_uid).into_owned();
+    let has_command_log = kind != ChannelType::TEMP && external_id != ONLINE_CMD_CHANNEL;
+    if sync_once && has_command_log && !id.ends_with(CMD_SUFFIX) {
         id.push_str(CMD_SUFFIX);
     }
-    let underived = if kind == ChannelType::AGENT { named.to_owned() } else { String::new() };
-    Ok((ChannelKey::new(id, kind), underived))
+    let kept_external_id = if kind == ChannelType::AGENT { external_id.to_owned() } else { String::new() };
+    Ok((ChannelKey::new(id, kind), kept_external_id))
 }
 
 /// Header flags as stored in the log: 1 noPersist, 2 redDot, 4 syncOnce. A flag is set only by the value 1.
-fn flags(header: &SendHeader) -> u8 {
+fn header_flags(header: &SendHeader) -> u8 {
     u8::from(header.no_persist == 1) | u8::from(header.red_dot == 1) << 1 | u8::from(header.sync_once == 1) << 2
 }
 
 /// Creates a client number for a message without one: 32 hexadecimal digits and `0`.
-pub fn fresh_number() -> String {
+pub fn new_client_msg_no() -> String {
     let mut bytes = [0_u8; 16];
     // Without randomness this number may repeat, but the message id stays unique.
     if let Err(err) = getrandom::fill(&mut bytes) {
@@ -304,19 +309,19 @@ pub fn fresh_number() -> String {
     format!("{}0", hex(&bytes))
 }
 
-/// Client number of the message at index `place` of a batch. It contains the index, because a batch may list a user twice.
-fn numbered(number: &str, place: usize) -> String {
-    format!("{number:.24}{place:08x}0")
+/// Client number of the message at index `index` of a batch. It contains the index, because a batch may list a user twice.
+fn batch_client_msg_no(base_msg_no: &str, index: usize) -> String {
+    format!("{base_msg_no:.24}{index:08x}0")
 }
 
 /// Gives the message an id and sends it to the channel's owner. `receivers`: empty for the channel's members. Returns the stored id, and the
 /// reason if the message was refused. For a repetition with the same number and payload, the stored id is that of the first message.
-async fn hand_over(node: &dyn Node, outgoing: &Outgoing, receivers: &[String]) -> Result<(MessageId, Option<u8>), NodeError> {
-    let message_id = node.message_id().await?;
+async fn dispatch(node: &dyn Node, outgoing: &OutgoingMessage, receivers: &[String]) -> Result<(MessageId, Option<u8>), NodeError> {
+    let message_id = node.next_message_id().await?;
     match node.send(outgoing.channel.bucket(), message_id, encode(outgoing, message_id, receivers)).await {
         Ok(ack) => Ok((ack.stored_id, (!ack.reason.is_success()).then_some(ack.reason.0))),
         // UNTIL 0.4: this arm and `is_importing`.
-        Err(NodeError::Unexplained) => {
+        Err(NodeError::SendFailedLegacy) => {
             Err(if is_importing(node, &outgoing.channel).await { NodeError::Importing } else { NodeError::SendFailed })
         }
         Err(err) => Err(err),
@@ -324,23 +329,23 @@ async fn hand_over(node: &dyn Node, outgoing: &Outgoing, receivers: &[String]) -
 }
 
 /// Sends a message that is not stored to these users, in parts of limited size. Returns a refusal if a part was refused.
-async fn hand_over_parts(node: &dyn Node, outgoing: &Outgoing, receivers: &[String]) -> Result<(MessageId, Option<u8>), ApiError> {
-    let sent = try_join_all(parts(receivers).into_iter().map(|part| hand_over(node, outgoing, part))).await;
-    let sent = sent.map_err(|err| not_settled(&err))?;
-    let refused = sent.iter().find(|(_, reason)| reason.is_some());
-    Ok(refused.or(sent.first()).copied().unwrap_or_default())
+async fn dispatch_chunked(node: &dyn Node, outgoing: &OutgoingMessage, receivers: &[String]) -> Result<(MessageId, Option<u8>), ApiError> {
+    let sent = try_join_all(split_receivers(receivers).into_iter().map(|chunk| dispatch(node, outgoing, chunk))).await;
+    let sent = sent.map_err(|err| send_error(&err))?;
+    let refusal = sent.iter().find(|(_, reason)| reason.is_some());
+    Ok(refusal.or(sent.first()).copied().unwrap_or_default())
 }
 
 /// Whether an import has closed a channel for writing. The timeout is short, because messages also fail when the cluster is unavailable.
 async fn is_importing(node: &dyn Node, channel: &ChannelKey) -> bool {
     use wk_proto::cluster::v1 as pb;
-    let query = pb::Query { of: Some(pb::query::Of::LastSeq(reference(channel))) };
-    let answers = timeout(HINT_WITHIN, node.lookup(vec![query])).await;
-    answers.is_ok_and(|answers| answers.is_ok_and(|answers| answers.first().is_some_and(|answer| answer.claimed)))
+    let query = pb::Query { of: Some(pb::query::Of::LastSeq(channel_ref(channel))) };
+    let responses = timeout(DIAGNOSTIC_TIMEOUT, node.lookup(vec![query])).await;
+    responses.is_ok_and(|responses| responses.is_ok_and(|responses| responses.first().is_some_and(|response| response.claimed)))
 }
 
 /// Encodes the item for the channel's owner.
-fn encode(outgoing: &Outgoing, message_id: MessageId, receivers: &[String]) -> bytes::Bytes {
+fn encode(outgoing: &OutgoingMessage, message_id: MessageId, receivers: &[String]) -> bytes::Bytes {
     let (count, list) = Receivers::encode_list(receivers.iter().map(String::as_str));
     let item = ChannelSend {
         conn: ConnId::NONE,
@@ -348,7 +353,7 @@ fn encode(outgoing: &Outgoing, message_id: MessageId, receivers: &[String]) -> b
         system_device: true,
         channel_type: outgoing.channel.kind,
         channel_id: &outgoing.channel.id,
-        named: &outgoing.named,
+        sender_channel_id: &outgoing.external_id,
         receivers: Receivers::new(count, &list),
         message: Message {
             message_id,
@@ -368,14 +373,14 @@ fn encode(outgoing: &Outgoing, message_id: MessageId, receivers: &[String]) -> b
     body.freeze()
 }
 
-fn not_settled(err: &NodeError) -> ApiError {
+fn send_error(err: &NodeError) -> ApiError {
     let text = match err {
         NodeError::Congested => BUSY,
-        NodeError::SendFailed => NOT_SENT,
+        NodeError::SendFailed => SEND_FAILED,
         NodeError::Importing => IMPORTING,
-        _ => NOT_SETTLED,
+        _ => SEND_TIMED_OUT,
     };
-    internal(text, err)
+    internal_error(text, err)
 }
 
 #[cfg(test)]
@@ -393,33 +398,33 @@ mod tests {
         }
     }
 
-    fn channel(request: MessageSend) -> Outgoing {
-        match plan(request, fresh_number()) {
-            Ok(Plan::Channel(message)) => message,
+    fn planned_message(request: MessageSend) -> OutgoingMessage {
+        match plan_delivery(request, new_client_msg_no()) {
+            Ok(DeliveryPlan::Channel(message)) => message,
             other => unreachable!("{other:?}"),
         }
     }
 
-    fn refused(request: MessageSend) -> String {
-        plan(request, fresh_number()).unwrap_err().to_string()
+    fn plan_error(request: MessageSend) -> String {
+        plan_delivery(request, new_client_msg_no()).unwrap_err().to_string()
     }
 
     #[test]
-    fn internal_ids() {
-        assert_eq!(&*channel(request("u2", 1)).channel.id, "u2@u1");
-        assert_eq!(&*channel(request("g1", 2)).channel.id, "g1");
-        let agent = channel(request("bot", 11));
-        assert_eq!((&*agent.channel.id, agent.named.as_str()), ("u1@bot", "bot"));
-        assert_eq!(&*channel(request("ann@u1", 11)).channel.id, "ann@u1");
+    fn builds_internal_channel_ids() {
+        assert_eq!(&*planned_message(request("u2", 1)).channel.id, "u2@u1");
+        assert_eq!(&*planned_message(request("g1", 2)).channel.id, "g1");
+        let agent = planned_message(request("bot", 11));
+        assert_eq!((&*agent.channel.id, agent.external_id.as_str()), ("u1@bot", "bot"));
+        assert_eq!(&*planned_message(request("ann@u1", 11)).channel.id, "ann@u1");
         let system = MessageSend { from_uid: " ".into(), ..request("u1", 1) };
-        assert_eq!(&*channel(system).channel.id, "u1@____system");
+        assert_eq!(&*planned_message(system).channel.id, "u1@____system");
     }
 
     #[test]
-    fn commands_have_a_channel_of_their_own() {
+    fn commands_go_to_the_command_log() {
         let cmd = |id: &str, kind| {
             let header = SendHeader { sync_once: 1, ..SendHeader::default() };
-            channel(MessageSend { header, ..request(id, kind) }).channel.id
+            planned_message(MessageSend { header, ..request(id, kind) }).channel.id
         };
         assert_eq!(&*cmd("u2", 1), "u2@u1____cmd");
         assert_eq!(&*cmd("g1", 2), "g1____cmd");
@@ -430,70 +435,74 @@ mod tests {
 
     #[test]
     fn refuses_in_the_order_of_the_original() {
-        assert_eq!(refused(MessageSend::default()), "payload不能为空！");
-        assert_eq!(refused(request("", 2)), "无法处理发送消息请求！");
-        let to_users = |channel: &str, sync_once| MessageSend {
+        assert_eq!(plan_error(MessageSend::default()), "payload不能为空！");
+        assert_eq!(plan_error(request("", 2)), "无法处理发送消息请求！");
+        let to_users = |channel_id: &str, sync_once| MessageSend {
             header: SendHeader { sync_once, ..SendHeader::default() },
             subscribers: vec!["u1".into(), "u2".into()],
-            ..request(channel, 0)
+            ..request(channel_id, 0)
         };
-        assert_eq!(refused(to_users("", 0)), "无法处理发送消息请求！");
-        assert_eq!(refused(to_users("g1", 1)), "无法处理发送消息请求！");
+        assert_eq!(plan_error(to_users("", 0)), "无法处理发送消息请求！");
+        assert_eq!(plan_error(to_users("g1", 1)), "无法处理发送消息请求！");
         for id in ["a@b", "a#b", "a&b"] {
-            assert_eq!(refused(request(id, 2)), "频道ID不合法！");
+            assert_eq!(plan_error(request(id, 2)), "频道ID不合法！");
         }
-        assert_eq!(refused(request("x@y", 11)), "频道ID不合法！");
-        assert!(matches!(plan(to_users("", 1), fresh_number()), Ok(Plan::Subscribers { .. })));
+        assert_eq!(plan_error(request("x@y", 11)), "频道ID不合法！");
+        assert!(matches!(plan_delivery(to_users("", 1), new_client_msg_no()), Ok(DeliveryPlan::Subscribers { .. })));
     }
 
     #[test]
-    fn a_command_to_users_goes_through_a_temporary_channel() {
-        let Ok(Plan::Subscribers { temporary, message, .. }) = plan(command(0), fresh_number()) else { unreachable!("it has subscribers") };
-        assert_eq!(temporary, "17922244540036557902");
+    fn stored_command_to_users_uses_a_temp_channel() {
+        let Ok(DeliveryPlan::Subscribers { temp_channel_id, message, .. }) = plan_delivery(command_request(0), new_client_msg_no()) else {
+            unreachable!("it has subscribers")
+        };
+        assert_eq!(temp_channel_id, "17922244540036557902");
         assert_eq!(&*message.channel.id, "17922244540036557902____cmd");
         assert_eq!(message.flags, 4);
         assert_ne!(message.client_msg_no, "mine");
     }
 
-    fn command(no_persist: i64) -> MessageSend {
+    fn command_request(no_persist: i64) -> MessageSend {
         let header = SendHeader { sync_once: 1, no_persist, ..SendHeader::default() };
         MessageSend { header, client_msg_no: "mine".into(), subscribers: vec!["u1".into(), "u2".into()], ..request("", 0) }
     }
 
     #[test]
-    fn a_command_to_online_users_goes_through_their_channel_and_names_them() {
-        let mut request = command(1);
+    fn online_command_lists_its_valid_receivers() {
+        let mut request = command_request(1);
         request.subscribers.extend(["u1".to_owned(), String::new(), "x".repeat(ID_BYTES_MAX + 1)]);
-        let Ok(Plan::Online { receivers, message }) = plan(request, fresh_number()) else { unreachable!("it is for online users") };
+        let Ok(DeliveryPlan::Online { receivers, message }) = plan_delivery(request, new_client_msg_no()) else {
+            unreachable!("it is for online users")
+        };
         assert_eq!((&*message.channel.id, message.channel.kind, message.flags), ("systemcmdonline", ChannelType::TEMP, 1 | 4));
         assert_eq!(receivers, ["u1", "u2"]);
         assert_ne!(message.client_msg_no, "mine");
     }
 
     #[test]
-    fn many_receivers_travel_in_bounded_parts() {
-        assert_eq!(parts(&[]), [&[] as &[String]; 0]);
+    fn receivers_are_split_into_bounded_chunks() {
+        assert_eq!(split_receivers(&[]), [&[] as &[String]; 0]);
         let uids: Vec<String> = (0..10_000).map(|n| format!("{n:0>300}")).collect();
-        let parts = parts(&uids);
-        assert_eq!(parts.concat(), uids);
-        let bytes = |part: &&[String]| part.iter().map(String::len).sum::<usize>();
-        assert!(parts.len() > 1 && parts.iter().all(|part| bytes(part) <= COMMAND_RECEIVERS_BYTES + ID_BYTES_MAX));
+        let chunks = split_receivers(&uids);
+        assert_eq!(chunks.concat(), uids);
+        let bytes = |chunk: &&[String]| chunk.iter().map(String::len).sum::<usize>();
+        assert!(chunks.len() > 1 && chunks.iter().all(|chunk| bytes(chunk) <= COMMAND_RECEIVERS_BYTES + ID_BYTES_MAX));
     }
 
     #[test]
-    fn a_repeated_batch_has_the_same_numbers_and_each_message_its_own() {
-        let number = fresh_number();
-        let [first, second] = [0, 1].map(|place| numbered(&number, place));
-        assert!(first == numbered(&number, 0) && first != second && first.len() == number.len());
+    fn batch_client_msg_nos_are_stable_and_distinct() {
+        let base_msg_no = new_client_msg_no();
+        let [first, second] = [0, 1].map(|index| batch_client_msg_no(&base_msg_no, index));
+        assert!(first == batch_client_msg_no(&base_msg_no, 0) && first != second && first.len() == base_msg_no.len());
     }
 
     #[test]
-    fn flags_and_numbers() {
+    fn sets_flags_and_default_client_msg_no() {
         let header = SendHeader { no_persist: 2, red_dot: 1, sync_once: 0 };
-        let message = channel(MessageSend { header, is_stream: 1, ..request("g1", 2) });
+        let message = planned_message(MessageSend { header, is_stream: 1, ..request("g1", 2) });
         assert_eq!((message.flags, message.setting), (2, 2));
         assert_eq!(message.client_msg_no.len(), 33);
         assert!(message.client_msg_no.ends_with('0'));
-        assert_eq!(channel(MessageSend { client_msg_no: "n".into(), ..request("g1", 2) }).client_msg_no, "n");
+        assert_eq!(planned_message(MessageSend { client_msg_no: "n".into(), ..request("g1", 2) }).client_msg_no, "n");
     }
 }

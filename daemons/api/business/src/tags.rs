@@ -4,29 +4,29 @@ use std::cmp::Reverse;
 
 use wk_proto::cluster::v1 as cluster;
 use wk_proto::worker::v1 as pb;
-use wk_types::channel::{Source, base_id, source};
+use wk_types::channel::{Recipients, base_id, recipients};
 use wk_types::{Bucket, ChannelKey, ChannelType, NodeId};
 
 use crate::channels::read_list;
 use crate::config::Config;
-use crate::conversations::key;
+use crate::conversations::to_channel_key;
 use crate::dto::{Status, TagInfo, TagLine, TagNode, TagRemove};
-use crate::error::{ApiError, INTERNAL, internal};
-use crate::history::reference;
+use crate::error::{ApiError, INTERNAL, internal_error};
+use crate::history::channel_ref;
 use crate::limits::TAGS_MAX;
 use crate::node::Node;
 use crate::node::monitor::Monitor;
-use crate::text::{hex, minute, rfc3339};
+use crate::text::{format_minute, hex, rfc3339};
 
 const NOT_FOUND: &str = "tag not found";
 
 /// Key of a channel's tag: type and id in hexadecimal. Every node can decode it, and it never expires.
-pub(crate) fn key_of(channel: &ChannelKey) -> String {
+pub(crate) fn encode_key(channel: &ChannelKey) -> String {
     hex(&[&[channel.kind.0], channel.id.as_bytes()].concat())
 }
 
 /// Decodes the key of a tag. `None`: it is invalid.
-pub(crate) fn channel_of(tag_key: &str) -> Option<ChannelKey> {
+pub(crate) fn decode_key(tag_key: &str) -> Option<ChannelKey> {
     let digits: Vec<u8> = tag_key.chars().map(|char| u8::try_from(char.to_digit(16)?).ok()).collect::<Option<_>>()?;
     let (pairs, rest) = digits.as_chunks::<2>();
     let bytes: Vec<u8> = pairs.iter().map(|[high, low]| high << 4 | low).collect();
@@ -35,56 +35,56 @@ pub(crate) fn channel_of(tag_key: &str) -> Option<ChannelKey> {
 }
 
 /// Returns the channel that a request names, by the key of its tag or by its id.
-pub fn named(tag_key: &str, channel_id: &str, channel_type: u8) -> Option<ChannelKey> {
+pub fn resolve_channel(tag_key: &str, channel_id: &str, channel_type: u8) -> Option<ChannelKey> {
     if tag_key.is_empty() {
         (!channel_id.is_empty()).then(|| ChannelKey::new(channel_id, ChannelType(channel_type)))
     } else {
-        channel_of(tag_key)
+        decode_key(tag_key)
     }
 }
 
 /// `GET /tag`.
-pub async fn one(monitor: &dyn Monitor, node: NodeId, channel: Option<ChannelKey>) -> Result<TagInfo, ApiError> {
-    let channel = channel.ok_or(ApiError::text(NOT_FOUND))?;
-    let request = pb::TagsRequest { channel: Some(reference(&channel)), limit: 1 };
-    let tag = monitor.tags(request).await.map_err(|err| internal(INTERNAL, &err))?.pop().ok_or(ApiError::text(NOT_FOUND))?;
+pub async fn get(monitor: &dyn Monitor, node: NodeId, channel: Option<ChannelKey>) -> Result<TagInfo, ApiError> {
+    let channel = channel.ok_or(ApiError::bad_request(NOT_FOUND))?;
+    let request = pb::TagsRequest { channel: Some(channel_ref(&channel)), limit: 1 };
+    let tag = monitor.tags(request).await.map_err(|err| internal_error(INTERNAL, &err))?.pop().ok_or(ApiError::bad_request(NOT_FOUND))?;
     Ok(TagInfo {
-        key: key_of(&channel),
+        key: encode_key(&channel),
         channel_id: channel.id.to_string(),
         channel_type: channel.kind.0,
         created_at: rfc3339(tag.made_at_ms),
         last_get_time: rfc3339(tag.used_at_ms),
         node_version: 0,
         get_count: tag.uses,
-        nodes: vec![TagNode { uid_count: None, ..receivers(node, tag) }],
+        nodes: vec![TagNode { uid_count: None, ..to_tag_node(node, tag) }],
     })
 }
 
 /// `GET /tags`: tags of one channel or of all, newest first.
 pub async fn list(monitor: &dyn Monitor, config: &Config, channel: Option<ChannelKey>) -> Result<Vec<TagLine>, ApiError> {
-    let request = pb::TagsRequest { channel: channel.as_ref().map(reference), limit: TAGS_MAX };
-    let mut tags = monitor.tags(request).await.map_err(|err| internal(INTERNAL, &err))?;
+    let request = pb::TagsRequest { channel: channel.as_ref().map(channel_ref), limit: TAGS_MAX };
+    let mut tags = monitor.tags(request).await.map_err(|err| internal_error(INTERNAL, &err))?;
     tags.sort_by_key(|tag| Reverse(tag.made_at_ms));
-    let expire_ms = i64::try_from(config.shown.tag_expire.as_millis()).unwrap_or(i64::MAX);
-    let line = |tag: pb::Tag| {
-        let channel = key(tag.channel.as_ref()?);
+    let expire_ms = i64::try_from(config.monitoring.tag_expire.as_millis()).unwrap_or(i64::MAX);
+    let to_entry = |tag: pb::Tag| {
+        let channel = to_channel_key(tag.channel.as_ref()?);
         Some(TagLine {
-            key: key_of(&channel),
+            key: encode_key(&channel),
             channel_id: channel.id.to_string(),
             channel_type: channel.kind.0,
-            created_at: minute(tag.made_at_ms),
-            expire_at: minute(tag.used_at_ms.saturating_add(expire_ms)),
-            last_get_at: minute(tag.used_at_ms),
+            created_at: format_minute(tag.made_at_ms),
+            expire_at: format_minute(tag.used_at_ms.saturating_add(expire_ms)),
+            last_get_at: format_minute(tag.used_at_ms),
             node_version: 0,
             get_count: tag.uses,
-            nodes: vec![receivers(config.node, tag)],
+            nodes: vec![to_tag_node(config.node, tag)],
         })
     };
-    Ok(tags.into_iter().filter_map(line).take(usize::try_from(TAGS_MAX).unwrap_or(usize::MAX)).collect())
+    Ok(tags.into_iter().filter_map(to_entry).take(usize::try_from(TAGS_MAX).unwrap_or(usize::MAX)).collect())
 }
 
-fn receivers(node: NodeId, tag: pb::Tag) -> TagNode {
-    let mut slot_ids: Vec<u16> = tag.uids.iter().map(|uid| Bucket::of(uid).index()).collect();
+fn to_tag_node(node: NodeId, tag: pb::Tag) -> TagNode {
+    let mut slot_ids: Vec<u16> = tag.uids.iter().map(|uid| Bucket::for_key(uid).index()).collect();
     slot_ids.sort_unstable();
     slot_ids.dedup();
     TagNode { leader_id: node.0, uid_count: Some(tag.count), uids: tag.uids, slot_ids }
@@ -92,20 +92,20 @@ fn receivers(node: NodeId, tag: pb::Tag) -> TagNode {
 
 /// `POST /tag/remove`: the receivers are read again for the next message. COMPAT: a missing tag is no error.
 pub async fn remove(monitor: &dyn Monitor, request: &TagRemove) -> Result<Status, ApiError> {
-    if let Some(channel) = named(&request.tag_key, &request.channel_id, request.channel_type) {
-        monitor.drop_tag(reference(&channel)).await.map_err(|err| internal(INTERNAL, &err))?;
+    if let Some(channel) = resolve_channel(&request.tag_key, &request.channel_id, request.channel_type) {
+        monitor.drop_tag(channel_ref(&channel)).await.map_err(|err| internal_error(INTERNAL, &err))?;
     }
     Ok(Status::OK)
 }
 
 /// Reads the users of a tag, whether it is in memory or not.
-pub async fn members(node: &dyn Node, channel: &ChannelKey) -> Result<Vec<String>, ApiError> {
-    match source(channel.kind, &channel.id) {
-        Source::Fixed(uids) => Ok(uids.into_iter().map(str::to_owned).collect()),
-        Source::Members(further) => {
+pub async fn read_receivers(node: &dyn Node, channel: &ChannelKey) -> Result<Vec<String>, ApiError> {
+    match recipients(channel.kind, &channel.id) {
+        Recipients::Fixed(uids) => Ok(uids.into_iter().map(str::to_owned).collect()),
+        Recipients::Members(embedded_uid) => {
             let members = read_list(node, cluster::List::Subscribers, base_id(&channel.id), channel.kind.0, INTERNAL).await?;
             let mut uids: Vec<String> = members.into_iter().map(|member| member.uid).collect();
-            if let Some(uid) = further.filter(|uid| !uids.iter().any(|known| known == uid)) {
+            if let Some(uid) = embedded_uid.filter(|uid| !uids.iter().any(|member| member == uid)) {
                 uids.push(uid.to_owned());
             }
             Ok(uids)
@@ -118,14 +118,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_names_its_channel() {
+    fn tag_key_round_trips() {
         let channel = ChannelKey::new("群/1", ChannelType::GROUP);
-        let key = key_of(&channel);
-        assert_eq!((key.as_str(), channel_of(&key)), ("02e7bea42f31", Some(channel)));
-        for junk in ["", "x", "0", "02e", "02ff", "群"] {
-            assert_eq!(channel_of(junk), None, "{junk}");
+        let key = encode_key(&channel);
+        assert_eq!((key.as_str(), decode_key(&key)), ("02e7bea42f31", Some(channel)));
+        for invalid in ["", "x", "0", "02e", "02ff", "群"] {
+            assert_eq!(decode_key(invalid), None, "{invalid}");
         }
-        assert_eq!(named("", "g", 2), Some(ChannelKey::new("g", ChannelType::GROUP)));
-        assert_eq!(named("", "", 2), None);
+        assert_eq!(resolve_channel("", "g", 2), Some(ChannelKey::new("g", ChannelType::GROUP)));
+        assert_eq!(resolve_channel("", "", 2), None);
     }
 }

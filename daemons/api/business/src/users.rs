@@ -7,10 +7,10 @@ use wk_proto::worker::v1 as pb;
 use wk_types::SYSTEM_UID;
 use wk_types::channel::has_special_chars;
 
-use crate::bars::check_uid;
 use crate::dto::{DeviceQuit, OnlineStatus, Status, UpdateToken};
-use crate::error::{ApiError, INTERNAL, internal};
+use crate::error::{ApiError, INTERNAL, internal_error};
 use crate::node::Node;
+use crate::restrictions::check_uid;
 use crate::text::unix_ms;
 
 /// `POST /user/token`: the worker that owns the uid stores the token and kicks older devices.
@@ -18,19 +18,19 @@ use crate::text::unix_ms;
 /// # Errors
 /// [`ApiError`] for an illegal request or when the owner is out of reach.
 pub async fn set_token(node: &dyn Node, request: UpdateToken) -> Result<Status, ApiError> {
-    check_token(&request)?;
+    validate_token_request(&request)?;
     let request = pb::SetTokenRequest {
         uid: request.uid,
         token: request.token,
         device_flag: request.device_flag.into(),
         device_level: request.device_level.into(),
     };
-    let status = node.set_token(request).await.map_err(|err| internal(INTERNAL, &err))?;
+    let status = node.set_token(request).await.map_err(|err| internal_error(INTERNAL, &err))?;
     Ok(Status { status })
 }
 
-fn check_token(request: &UpdateToken) -> Result<(), ApiError> {
-    let refuse = |text| Err(ApiError::text(text));
+fn validate_token_request(request: &UpdateToken) -> Result<(), ApiError> {
+    let refuse = |text| Err(ApiError::bad_request(text));
     if request.uid.is_empty() {
         return refuse("uid不能为空！");
     }
@@ -50,12 +50,12 @@ fn check_token(request: &UpdateToken) -> Result<(), ApiError> {
 ///
 /// # Errors
 /// With `signs_tokens`, [`ApiError::Unavailable`] if the sign-out may not be stored. COMPAT: otherwise failures are only logged, as in the original.
-pub async fn quit(node: &dyn Node, request: DeviceQuit, signs_tokens: bool) -> Result<Status, ApiError> {
+pub async fn sign_out(node: &dyn Node, request: DeviceQuit, signs_tokens: bool) -> Result<Status, ApiError> {
     // COMPAT: the original truncates the flag to a byte.
     let device_flag = if request.device_flag == -1 { -1 } else { i32::from(request.device_flag.to_le_bytes()[0]) };
     let revokes = signs_tokens && check_uid(&request.uid).is_ok();
-    match node.quit(pb::QuitRequest { uid: request.uid, device_flag }).await.map_err(|err| internal(INTERNAL, &err)) {
-        Ok(()) if revokes => next_second().await,
+    match node.sign_out(pb::QuitRequest { uid: request.uid, device_flag }).await.map_err(|err| internal_error(INTERNAL, &err)) {
+        Ok(()) if revokes => sleep_to_next_second().await,
         Err(_) if revokes => {
             return Err(ApiError::Unavailable("the sign-out may not be stored, so signed tokens may still be valid: send it again"));
         }
@@ -65,7 +65,7 @@ pub async fn quit(node: &dyn Node, request: DeviceQuit, signs_tokens: bool) -> R
 }
 
 /// Waits until the next second begins. Most libraries write `iat` in whole seconds, so a token from the second of a sign-out counts as revoked.
-pub(crate) async fn next_second() {
+pub(crate) async fn sleep_to_next_second() {
     sleep(Duration::from_millis(1_001 - unix_ms().unsigned_abs() % 1_000)).await;
 }
 
@@ -73,9 +73,9 @@ pub(crate) async fn next_second() {
 ///
 /// # Errors
 /// [`ApiError`] when a user worker cannot be reached, or does not yet know all connections of its users.
-pub async fn online(node: &dyn Node, uids: Vec<String>) -> Result<Vec<OnlineStatus>, ApiError> {
+pub async fn online_status(node: &dyn Node, uids: Vec<String>) -> Result<Vec<OnlineStatus>, ApiError> {
     let order: std::collections::HashMap<String, usize> = uids.iter().cloned().rev().zip((0..uids.len()).rev()).collect();
-    let mut conns = node.online(uids).await.map_err(|err| internal("获取在线状态失败！", &err))?;
+    let mut conns = node.online_conns(uids).await.map_err(|err| internal_error("获取在线状态失败！", &err))?;
     conns.sort_by_key(|conn| order.get(&conn.uid).copied());
     Ok(conns.into_iter().map(|conn| OnlineStatus { uid: conn.uid, device_flag: conn.device_flag, online: 1 }).collect())
 }

@@ -1,4 +1,4 @@
-//! In-memory cluster for tests of histories, conversations, commands and lists: logs, positions of users, offers, rows, members. It follows the rules
+//! In-memory cluster for tests of histories, conversations, commands and lists: logs, positions of users, sync records, rows, members. It follows the rules
 //! of the cluster's proto.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,140 +7,142 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
-use wk_business::history::reference;
-use wk_business::node::waiting_events::Outcome;
+use wk_business::history::channel_ref;
+use wk_business::node::pending_events::EventOutcome;
 use wk_business::node::{Node, NodeError};
 use wk_link::item::{Event, Sendack};
-use wk_link::record::{Message, Stored, encode_message, encode_row};
+use wk_link::record::{Message, StoredMessage, encode_message, encode_row};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_proto::worker::v1 as worker;
 use wk_rpc::CallError;
 use wk_types::channel::CMD_SUFFIX;
-use wk_types::wanted::{Wanted, outward};
+use wk_types::sync_filter::{SyncFilter, user_facing_id};
 use wk_types::{Bucket, ChannelKey, ChannelType, MessageId, SYSTEM_UID};
 
 /// (type, id): the sort order of the cluster's keys.
 type Key = (u32, String);
 
 #[derive(Debug, Clone)]
-struct Entry {
-    from: String,
+struct LogEntry {
+    from_uid: String,
     time_ms: i64,
-    gone: bool,
+    is_deleted: bool,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    clock: i64,
-    logs: BTreeMap<Key, Vec<Entry>>,
-    rows: BTreeMap<(String, Key), pb::Conversation>,
-    offers: BTreeMap<String, Vec<Vec<pb::Position>>>,
+    clock_ms: i64,
+    logs: BTreeMap<Key, Vec<LogEntry>>,
+    conversations: BTreeMap<(String, Key), pb::Conversation>,
+    recorded_syncs: BTreeMap<String, Vec<Vec<pb::Position>>>,
     /// By table, id and sub number.
-    facts: BTreeMap<(i32, String, u32), Vec<u8>>,
+    table_rows: BTreeMap<(i32, String, u32), Vec<u8>>,
     lists: BTreeMap<(i32, Key), BTreeSet<String>>,
 }
 
 /// The cluster.
 #[derive(Debug, Default)]
-pub struct World {
+pub struct FakeCluster {
     state: Mutex<State>,
-    /// Number of channels, conversations or messages in one answer. 0: all.
-    page: usize,
+    /// Number of channels, conversations or messages in one response. 0: all.
+    page_size: usize,
     /// The cluster daemon is of an earlier release, which rejects requests for conversations with new messages.
-    pub is_old: AtomicBool,
+    pub is_old_release: AtomicBool,
 }
 
-fn key(channel: &ChannelKey) -> Key {
+fn channel_key(channel: &ChannelKey) -> Key {
     (channel.kind.0.into(), channel.id.to_string())
 }
 
-fn of(channel: Option<pb::ChannelRef>) -> Key {
+fn ref_key(channel: Option<pb::ChannelRef>) -> Key {
     let channel = channel.unwrap_or_default();
     (channel.r#type, channel.id)
 }
 
-impl World {
-    /// Creates an empty cluster. `page`: number of channels, conversations or messages in one answer, 0: all.
-    pub fn new(page: usize) -> Self {
-        Self { page, ..Self::default() }
+impl FakeCluster {
+    /// Creates an empty cluster. `page_size`: number of channels, conversations or messages in one response, 0: all.
+    pub fn new(page_size: usize) -> Self {
+        Self { page_size, ..Self::default() }
     }
 
     /// Stores a message, one second after the previous one.
-    pub fn store(&self, channel: &ChannelKey, from: &str) {
+    pub fn store_message(&self, channel: &ChannelKey, from_uid: &str) {
         let mut state = self.state.lock();
-        state.clock += 1000;
-        let time_ms = state.clock;
-        state.logs.entry(key(channel)).or_default().push(Entry { from: from.to_owned(), time_ms, gone: false });
+        state.clock_ms += 1000;
+        let time_ms = state.clock_ms;
+        state.logs.entry(channel_key(channel)).or_default().push(LogEntry { from_uid: from_uid.to_owned(), time_ms, is_deleted: false });
     }
 
     /// Deletes one message.
-    pub fn remove(&self, channel: &ChannelKey, seq: u32) {
-        if let Some(message) = self.state.lock().logs.get_mut(&key(channel)).and_then(|log| log.get_mut(seq as usize - 1)) {
-            message.gone = true;
+    pub fn remove_message(&self, channel: &ChannelKey, seq: u32) {
+        if let Some(message) = self.state.lock().logs.get_mut(&channel_key(channel)).and_then(|log| log.get_mut(seq as usize - 1)) {
+            message.is_deleted = true;
         }
     }
 
     /// Last sequence of a log.
-    pub fn last(&self, channel: &ChannelKey) -> u32 {
-        self.state.lock().logs.get(&key(channel)).map_or(0, |log| u32::try_from(log.len()).unwrap_or(u32::MAX))
+    pub fn last_seq(&self, channel: &ChannelKey) -> u32 {
+        self.state.lock().logs.get(&channel_key(channel)).map_or(0, |log| u32::try_from(log.len()).unwrap_or(u32::MAX))
     }
 
     /// Changes the conversation of a user, as a channel worker does.
-    pub fn change(&self, uid: &str, channel: &ChannelKey, change: pb::ConversationChange) {
-        let channel = Some(reference(channel));
-        self.state.lock().conversation(pb::ConversationChange { uid: uid.to_owned(), channel, ..change });
+    pub fn change_conversation(&self, uid: &str, channel: &ChannelKey, change: pb::ConversationChange) {
+        let channel = Some(channel_ref(channel));
+        self.state.lock().change_conversation(pb::ConversationChange { uid: uid.to_owned(), channel, ..change });
     }
 }
 
-fn fact(key: pb::RowKey) -> (i32, String, u32) {
+fn row_key(key: pb::RowKey) -> (i32, String, u32) {
     (key.table, key.id, key.sub)
 }
 
-fn list(key: Option<pb::ListKey>) -> (i32, Key) {
+fn list_key(key: Option<pb::ListKey>) -> (i32, Key) {
     let key = key.unwrap_or_default();
-    (key.list, of(key.channel))
+    (key.list, ref_key(key.channel))
 }
 
 impl State {
     fn apply(&mut self, command: pb::Command) {
         match command.change {
-            Some(Change::Conversation(change)) => self.conversation(change),
-            Some(Change::Offer(offer)) => {
-                let offers = self.offers.entry(offer.uid).or_default();
-                offers.push(offer.channels);
-                offers.drain(..offers.len().saturating_sub(4));
+            Some(Change::Conversation(change)) => self.change_conversation(change),
+            Some(Change::Offer(recorded_sync)) => {
+                let recorded_syncs = self.recorded_syncs.entry(recorded_sync.uid).or_default();
+                recorded_syncs.push(recorded_sync.channels);
+                recorded_syncs.drain(..recorded_syncs.len().saturating_sub(4));
             }
             Some(Change::Ack(ack)) => self.acknowledge(&ack),
-            Some(Change::Put(put)) => drop(self.facts.insert(fact(put.key.unwrap_or_default()), put.value)),
-            Some(Change::Delete(key)) => drop(self.facts.remove(&fact(key))),
-            Some(Change::Add(change)) => self.lists.entry(list(change.list)).or_default().extend(change.members),
-            Some(Change::Remove(change)) => self.lists.entry(list(change.list)).or_default().retain(|uid| !change.members.contains(uid)),
-            Some(Change::Clear(key)) => drop(self.lists.remove(&list(Some(key)))),
+            Some(Change::Put(put)) => drop(self.table_rows.insert(row_key(put.key.unwrap_or_default()), put.value)),
+            Some(Change::Delete(key)) => drop(self.table_rows.remove(&row_key(key))),
+            Some(Change::Add(change)) => self.lists.entry(list_key(change.list)).or_default().extend(change.members),
+            Some(Change::Remove(change)) => {
+                self.lists.entry(list_key(change.list)).or_default().retain(|uid| !change.members.contains(uid))
+            }
+            Some(Change::Clear(key)) => drop(self.lists.remove(&list_key(Some(key)))),
             other => unreachable!("{other:?}"),
         }
     }
 
-    fn head(&self, of_channel: &pb::HeadOf) -> pb::Head {
-        let Some(log) = self.logs.get(&of(of_channel.channel.clone())) else { return pb::Head::default() };
-        let numbered = || (1_u32..).zip(log);
-        let own = numbered().filter(|(_, message)| message.from == of_channel.uid).map(|(seq, _)| seq).max().unwrap_or(0);
-        let floor = of_channel.counted.unwrap_or(of_channel.floor).max(own);
+    fn head(&self, query: &pb::HeadOf) -> pb::Head {
+        let Some(log) = self.logs.get(&ref_key(query.channel.clone())) else { return pb::Head::default() };
+        let with_seqs = || (1_u32..).zip(log);
+        let own_seq = with_seqs().filter(|(_, message)| message.from_uid == query.uid).map(|(seq, _)| seq).max().unwrap_or(0);
+        let floor = query.counted.unwrap_or(query.floor).max(own_seq);
         pb::Head {
             first: 1,
             last: u32::try_from(log.len()).unwrap(),
             first_ms: log.first().map_or(0, |message| message.time_ms),
             last_ms: log.last().map_or(0, |message| message.time_ms),
-            own,
-            gone: u32::try_from(numbered().filter(|(seq, message)| *seq > floor && message.gone).count()).unwrap(),
+            own: own_seq,
+            gone: u32::try_from(with_seqs().filter(|(seq, message)| *seq > floor && message.is_deleted).count()).unwrap(),
             from: 0,
         }
     }
 
-    fn records(&self, key: &Key, seqs: RangeInclusive<u32>, limit: usize, newest: bool) -> (u32, Bytes) {
+    fn records(&self, key: &Key, seqs: RangeInclusive<u32>, limit: usize, from_newest: bool) -> (u32, Bytes) {
         let log = self.logs.get(key).map(Vec::as_slice).unwrap_or_default();
-        let found: Vec<_> = (1..).zip(log).filter(|(seq, message)| seqs.contains(seq) && !message.gone).collect();
-        let found = if newest { &found[found.len().saturating_sub(limit)..] } else { &found[..limit.min(found.len())] };
+        let found: Vec<_> = (1..).zip(log).filter(|(seq, message)| seqs.contains(seq) && !message.is_deleted).collect();
+        let found = if from_newest { &found[found.len().saturating_sub(limit)..] } else { &found[..limit.min(found.len())] };
         let mut out = BytesMut::new();
         for (seq, message) in found {
             let encoded = Message {
@@ -149,36 +151,36 @@ impl State {
                 setting: 0,
                 expire: 0,
                 client_seq: 0,
-                from_uid: &message.from,
+                from_uid: &message.from_uid,
                 client_msg_no: "no",
                 topic: "",
                 stream_no: "",
                 payload: b"x",
             };
-            Stored::encode_from_row(&mut out, u64::from(*seq), &encode_row(message.time_ms / 1000, &encode_message(&encoded)));
+            StoredMessage::encode_from_row(&mut out, u64::from(*seq), &encode_row(message.time_ms / 1000, &encode_message(&encoded)));
         }
         (u32::try_from(found.len()).unwrap(), out.freeze())
     }
 
-    fn conversation(&mut self, change: pb::ConversationChange) {
+    fn change_conversation(&mut self, change: pb::ConversationChange) {
         let how = change.how();
-        let place = (change.uid.clone(), of(change.channel.clone()));
-        let there = self.rows.contains_key(&place);
+        let key = (change.uid.clone(), ref_key(change.channel.clone()));
+        let exists = self.conversations.contains_key(&key);
         match how {
-            pb::How::Leave => drop(self.rows.remove(&place)),
-            pb::How::IfPresent if !there => {}
-            pb::How::IfMissing if self.rows.get(&place).is_some_and(|row| row.kinds & change.kinds == change.kinds) => {}
+            pb::How::Leave => drop(self.conversations.remove(&key)),
+            pb::How::IfPresent if !exists => {}
+            pb::How::IfMissing if self.conversations.get(&key).is_some_and(|row| row.kinds & change.kinds == change.kinds) => {}
             _ => {
-                self.clock += 1;
-                let now = self.clock;
-                let new = pb::Conversation { channel: change.channel.clone(), created_at_ms: now, ..pb::Conversation::default() };
-                let row = self.rows.entry(place).or_insert(new);
+                self.clock_ms += 1;
+                let now = self.clock_ms;
+                let new_row = pb::Conversation { channel: change.channel.clone(), created_at_ms: now, ..pb::Conversation::default() };
+                let row = self.conversations.entry(key).or_insert(new_row);
                 let had_commands = row.kinds & pb::Kinds::Commands as i32 != 0;
                 row.kinds |= change.kinds;
                 row.read = row.read.max(change.read());
-                let enters = matches!(how, pb::How::Join | pb::How::Enter);
-                row.deleted = if enters { 0 } else { row.deleted.max(change.deleted()) };
-                if !(enters || how == pb::How::Stay) || !had_commands {
+                let is_joining = matches!(how, pb::How::Join | pb::How::Enter);
+                row.deleted = if is_joining { 0 } else { row.deleted.max(change.deleted()) };
+                if !(is_joining || how == pb::How::Stay) || !had_commands {
                     row.commands = row.commands.max(change.commands());
                 }
                 row.updated_at_ms = now;
@@ -187,14 +189,17 @@ impl State {
     }
 
     fn acknowledge(&mut self, ack: &pb::Ack) {
-        let Some(offers) = self.offers.get_mut(&ack.uid).filter(|offers| !offers.is_empty()) else { return };
-        let ends = offers.iter().rposition(|offer| offer.last().is_some_and(|last| last.seq == ack.seq));
-        let largest = || offers.iter().rposition(|offer| offer.iter().map(|position| position.seq).max() == Some(ack.seq));
-        let at = ends.or_else(largest).unwrap_or(0);
-        for position in offers.drain(..=at).next_back().unwrap_or_default() {
-            let (kind, id) = of(position.channel);
-            let place = (ack.uid.clone(), (kind, wk_types::channel::base_id(&id).to_owned()));
-            if let Some(row) = self.rows.get_mut(&place) {
+        let Some(recorded_syncs) = self.recorded_syncs.get_mut(&ack.uid).filter(|recorded_syncs| !recorded_syncs.is_empty()) else {
+            return;
+        };
+        let by_last_seq = recorded_syncs.iter().rposition(|recorded_sync| recorded_sync.last().is_some_and(|last| last.seq == ack.seq));
+        let by_max_seq =
+            || recorded_syncs.iter().rposition(|recorded_sync| recorded_sync.iter().map(|position| position.seq).max() == Some(ack.seq));
+        let index = by_last_seq.or_else(by_max_seq).unwrap_or(0);
+        for position in recorded_syncs.drain(..=index).next_back().unwrap_or_default() {
+            let (kind, id) = ref_key(position.channel);
+            let key = (ack.uid.clone(), (kind, wk_types::channel::base_id(&id).to_owned()));
+            if let Some(row) = self.conversations.get_mut(&key) {
                 row.commands = row.commands.max(position.seq);
             }
         }
@@ -202,101 +207,103 @@ impl State {
 }
 
 #[tonic::async_trait]
-impl Node for World {
+impl Node for FakeCluster {
     async fn lookup(&self, queries: Vec<pb::Query>) -> Result<Vec<pb::Answer>, NodeError> {
         assert!(queries.len() <= 4096, "the cluster refuses more");
         let state = self.state.lock();
-        let answer = |query: pb::Query| match query.of {
+        let response = |query: pb::Query| match query.of {
             Some(pb::query::Of::LastSeq(channel)) => {
-                let last = state.logs.get(&of(Some(channel))).map_or(0, Vec::len);
+                let last = state.logs.get(&ref_key(Some(channel))).map_or(0, Vec::len);
                 pb::Answer { number: u64::try_from(last).unwrap(), ..pb::Answer::default() }
             }
             Some(pb::query::Of::Head(head)) => pb::Answer { head: Some(state.head(&head)), ..pb::Answer::default() },
             Some(pb::query::Of::Conversation(key)) => {
-                pb::Answer { conversation: state.rows.get(&(key.uid, of(key.channel))).cloned(), ..pb::Answer::default() }
+                pb::Answer { conversation: state.conversations.get(&(key.uid, ref_key(key.channel))).cloned(), ..pb::Answer::default() }
             }
             Some(pb::query::Of::Contains(key)) => {
-                let has = state.lists.get(&list(key.list)).is_some_and(|members| members.contains(&key.member));
-                pb::Answer { number: has.into(), ..pb::Answer::default() }
+                let is_member = state.lists.get(&list_key(key.list)).is_some_and(|members| members.contains(&key.member));
+                pb::Answer { number: is_member.into(), ..pb::Answer::default() }
             }
             Some(pb::query::Of::Count(key)) => {
-                let members = state.lists.get(&list(Some(key))).map_or(0, BTreeSet::len);
+                let members = state.lists.get(&list_key(Some(key))).map_or(0, BTreeSet::len);
                 pb::Answer { number: u64::try_from(members).unwrap(), ..pb::Answer::default() }
             }
-            Some(pb::query::Of::Row(key)) => pb::Answer { value: state.facts.get(&fact(key)).cloned(), ..pb::Answer::default() },
+            Some(pb::query::Of::Row(key)) => pb::Answer { value: state.table_rows.get(&row_key(key)).cloned(), ..pb::Answer::default() },
             _ => pb::Answer::default(),
         };
-        Ok(queries.into_iter().map(answer).collect())
+        Ok(queries.into_iter().map(response).collect())
     }
 
     async fn read(&self, request: pb::ReadRequest) -> Result<pb::ReadReply, NodeError> {
-        let (channel, limit) = (of(request.channel), request.limit as usize);
-        if self.page != 0 && limit > self.page {
+        let (channel, limit) = (ref_key(request.channel), request.limit as usize);
+        if self.page_size != 0 && limit > self.page_size {
             return Err(CallError::from(pb::Error { code: pb::Code::TooLarge.into(), ..pb::Error::default() }).into());
         }
         let state = self.state.lock();
-        let place = |seq: u64| u32::try_from(seq).unwrap_or(u32::MAX);
-        let last = if request.last == 0 { u32::MAX } else { place(request.last) };
-        let (count, records) = state.records(&channel, place(request.first)..=last, limit, request.newest);
+        let to_u32 = |seq: u64| u32::try_from(seq).unwrap_or(u32::MAX);
+        let last = if request.last == 0 { u32::MAX } else { to_u32(request.last) };
+        let (count, records) = state.records(&channel, to_u32(request.first)..=last, limit, request.newest);
         let last_seq = state.logs.get(&channel).map_or(0, |log| log.len() as u64);
         Ok(pb::ReadReply { count, records, last_seq })
     }
 
     async fn conversations(&self, uid: &str, after: Option<pb::ChannelRef>, limit: u32) -> Result<pb::ConversationsReply, NodeError> {
         let state = self.state.lock();
-        let after = after.map(|after| of(Some(after)));
-        let rest = state.rows.iter().filter(|((owner, key), _)| owner == uid && after.as_ref().is_none_or(|after| key > after));
-        let limit = if self.page == 0 { limit as usize } else { self.page };
+        let after = after.map(|after| ref_key(Some(after)));
+        let rest = state.conversations.iter().filter(|((owner, key), _)| owner == uid && after.as_ref().is_none_or(|after| key > after));
+        let limit = if self.page_size == 0 { limit as usize } else { self.page_size };
         let all: Vec<_> = rest.map(|(_, row)| row.clone()).collect();
         Ok(pb::ConversationsReply { more: all.len() > limit, conversations: all.into_iter().take(limit).collect() })
     }
 
-    async fn news(&self, request: pb::NewsRequest) -> Result<pb::NewsReply, NodeError> {
-        let refused = |code: pb::Code| Err(CallError::from(pb::Error { code: code.into(), ..pb::Error::default() }).into());
+    async fn changed_conversations(&self, request: pb::NewsRequest) -> Result<pb::NewsReply, NodeError> {
+        let error = |code: pb::Code| Err(CallError::from(pb::Error { code: code.into(), ..pb::Error::default() }).into());
         let state = self.state.lock();
-        if self.is_old.load(Ordering::Relaxed) || request.unless.clone().is_some_and(|key| state.facts.contains_key(&fact(key))) {
-            return refused(pb::Code::Rejected);
+        if self.is_old_release.load(Ordering::Relaxed)
+            || request.unless.clone().is_some_and(|key| state.table_rows.contains_key(&row_key(key)))
+        {
+            return error(pb::Code::Rejected);
         }
         let is_chat = request.kinds() == pb::Kinds::Chat;
-        let named = |key: &Key| outward(&request.uid, &key.1, ChannelType(u8::try_from(key.0).unwrap())).to_owned();
-        let asked = |((uid, key), row): &(&(String, Key), &pb::Conversation)| {
-            *uid == request.uid && row.kinds & request.kinds != 0 && !(is_chat && named(key) == SYSTEM_UID)
+        let external_id = |key: &Key| user_facing_id(&request.uid, &key.1, ChannelType(u8::try_from(key.0).unwrap())).to_owned();
+        let is_selected = |((uid, key), row): &(&(String, Key), &pb::Conversation)| {
+            *uid == request.uid && row.kinds & request.kinds != 0 && !(is_chat && external_id(key) == SYSTEM_UID)
         };
-        let rows: Vec<_> = state.rows.iter().filter(asked).collect();
+        let rows: Vec<_> = state.conversations.iter().filter(is_selected).collect();
         if rows.len() > request.conversations_max as usize {
-            return refused(pb::Code::TooLarge);
+            return error(pb::Code::TooLarge);
         }
-        let (wanted, mut news) = (Wanted::new(&request.known, request.unread, &request.excluded), Vec::new());
+        let (filter, mut changed) = (SyncFilter::new(&request.known, request.unread, &request.excluded), Vec::new());
         for ((_, key), row) in rows {
             let conversation = Some(row.clone());
             if !is_chat {
                 let log = state.logs.get(&(key.0, format!("{}{CMD_SUFFIX}", key.1)));
-                news.extend(log.filter(|log| log.len() > row.commands as usize).map(|_| pb::News { conversation, recent: None }));
+                changed.extend(log.filter(|log| log.len() > row.commands as usize).map(|_| pb::News { conversation, recent: None }));
                 continue;
             }
-            let Some(bound) = wanted.bound(&named(key), ChannelType(u8::try_from(key.0).unwrap()), row.read) else { continue };
+            let Some(bound) = filter.lower_bound(&external_id(key), ChannelType(u8::try_from(key.0).unwrap()), row.read) else { continue };
             let uid = request.uid.clone();
             let floor = bound.max(row.deleted);
             let counted = Some(row.read.max(row.deleted));
             let head = Some(state.head(&pb::HeadOf { channel: row.channel.clone(), uid, floor, counted, ..pb::HeadOf::default() }));
             let (count, records) = state.records(key, floor + 1..=u32::MAX, request.limit as usize, true);
-            let recent = Some(pb::Recent { head, count, records }).filter(|_| self.page == 0 || news.len() < self.page);
+            let recent = Some(pb::Recent { head, count, records }).filter(|_| self.page_size == 0 || changed.len() < self.page_size);
             if count > 0 {
-                news.push(pb::News { conversation, recent });
+                changed.push(pb::News { conversation, recent });
             }
         }
-        Ok(pb::NewsReply { news })
+        Ok(pb::NewsReply { news: changed })
     }
 
-    async fn recent(&self, channels: Vec<pb::HeadOf>, limit: u32) -> Result<Vec<pb::Recent>, NodeError> {
+    async fn recent_messages(&self, channels: Vec<pb::HeadOf>, limit: u32) -> Result<Vec<pb::Recent>, NodeError> {
         let state = self.state.lock();
         let recent = |channel: pb::HeadOf| {
             let head = state.head(&channel);
-            let (count, records) = state.records(&of(channel.channel), channel.floor + 1..=u32::MAX, limit as usize, true);
+            let (count, records) = state.records(&ref_key(channel.channel), channel.floor + 1..=u32::MAX, limit as usize, true);
             pb::Recent { head: Some(head), count, records }
         };
-        let page = if self.page == 0 { channels.len() } else { self.page };
-        Ok(channels.into_iter().take(page).map(recent).collect())
+        let page_size = if self.page_size == 0 { channels.len() } else { self.page_size };
+        Ok(channels.into_iter().take(page_size).map(recent).collect())
     }
 
     async fn propose(&self, commands: Vec<pb::Command>) -> Result<(), NodeError> {
@@ -306,37 +313,37 @@ impl Node for World {
     }
 
     async fn find(&self, _: pb::FindRequest) -> Result<pb::FindReply, NodeError> {
-        Err(NodeError::NoId)
+        Err(NodeError::NoMessageId)
     }
 
     async fn edit(&self, _: pb::EditRequest) -> Result<pb::EditReply, NodeError> {
-        Err(NodeError::NoId)
+        Err(NodeError::NoMessageId)
     }
-    async fn edited(&self, _: pb::EditedRequest) -> Result<pb::EditedReply, NodeError> {
-        Err(NodeError::NoId)
+    async fn edited_messages(&self, _: pb::EditedRequest) -> Result<pb::EditedReply, NodeError> {
+        Err(NodeError::NoMessageId)
     }
     async fn delete_messages(&self, _: pb::FindRequest) -> Result<u64, NodeError> {
-        Err(NodeError::NoId)
+        Err(NodeError::NoMessageId)
     }
     async fn clear_messages(&self, _: pb::ClearRequest) -> Result<u64, NodeError> {
-        Err(NodeError::NoId)
+        Err(NodeError::NoMessageId)
     }
     fn announce_deletion(&self, _: &pb::ChannelRef) {}
-    fn takes_events(&self) -> bool {
+    fn supports_events(&self) -> bool {
         false
     }
-    async fn event(&self, _: Event<'_>) -> Result<Outcome, NodeError> {
-        Err(NodeError::NoId)
+    async fn send_event(&self, _: Event<'_>) -> Result<EventOutcome, NodeError> {
+        Err(NodeError::NoMessageId)
     }
-    async fn events(&self, _: pb::EventsRequest) -> Result<Vec<pb::Events>, NodeError> {
-        Err(NodeError::NoId)
+    async fn stored_events(&self, _: pb::EventsRequest) -> Result<Vec<pb::Events>, NodeError> {
+        Err(NodeError::NoMessageId)
     }
     async fn running_events(&self, _: pb::EventsRequest) -> Vec<pb::Events> {
         Vec::new()
     }
     async fn scan(&self, request: pb::ScanRequest) -> Result<pb::ScanReply, NodeError> {
         let state = self.state.lock();
-        let members = state.lists.get(&list(request.list)).into_iter().flatten().filter(|uid| **uid > request.after);
+        let members = state.lists.get(&list_key(request.list)).into_iter().flatten().filter(|uid| **uid > request.after);
         let members = members.map(|uid| pb::Member { uid: uid.clone(), ..pb::Member::default() }).collect();
         Ok(pb::ScanReply { members, more: false })
     }
@@ -344,13 +351,13 @@ impl Node for World {
         Ok(pb::ReadersReply::default())
     }
     async fn set_token(&self, _: worker::SetTokenRequest) -> Result<u32, NodeError> {
-        Err(NodeError::NoId)
+        Err(NodeError::NoMessageId)
     }
-    async fn quit(&self, _: worker::QuitRequest) -> Result<(), NodeError> {
-        Err(NodeError::NoId)
+    async fn sign_out(&self, _: worker::QuitRequest) -> Result<(), NodeError> {
+        Err(NodeError::NoMessageId)
     }
-    async fn online(&self, _: Vec<String>) -> Result<Vec<worker::OnlineConn>, NodeError> {
-        Err(NodeError::NoId)
+    async fn online_conns(&self, _: Vec<String>) -> Result<Vec<worker::OnlineConn>, NodeError> {
+        Err(NodeError::NoMessageId)
     }
     async fn change_user(&self, _: &str, commands: Vec<pb::Command>) -> Result<(), NodeError> {
         self.propose(commands).await
@@ -361,11 +368,11 @@ impl Node for World {
     async fn reload_system_uids(&self) -> Result<(), NodeError> {
         Ok(())
     }
-    async fn message_id(&self) -> Result<MessageId, NodeError> {
-        Err(NodeError::NoId)
+    async fn next_message_id(&self) -> Result<MessageId, NodeError> {
+        Err(NodeError::NoMessageId)
     }
     async fn send(&self, _: Bucket, _: MessageId, _: Bytes) -> Result<Sendack, NodeError> {
-        Err(NodeError::NoId)
+        Err(NodeError::NoMessageId)
     }
 }
 

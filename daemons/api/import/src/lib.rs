@@ -3,12 +3,12 @@
 //! | Part | Purpose |
 //! |---|---|
 //! | [`service`] | starts and stops runs, and reports their progress |
-//! | [`look`], [`address`] | the address that the operator has typed, and its first check |
-//! | [`run`] | runs the phases in order; [`saved`] stores the state, so that a run continues after a restart |
-//! | [`people`], [`channels`] with [`lists`], [`messages`] with [`transfer`], [`check`] | the phases |
-//! | [`news`], [`changes`] | a later run, which reads only changes |
-//! | [`source`] with [`turns`], [`answers`], [`record`] | requests to the old server, and its answers |
-//! | [`ours`], [`prints`], [`progress`] | access to this node, fingerprints of imported data, progress for the operator |
+//! | [`probe`], [`address`] | the address that the operator has typed, and its first check |
+//! | [`run`] | runs the phases in order; [`checkpoint`] stores the state, so that a run continues after a restart |
+//! | [`users`], [`channels`] with [`list_replay`], [`messages`] with [`transfer`], [`verify`] | the phases |
+//! | [`incremental`], [`metadata_log`] | a later run, which reads only changes |
+//! | [`source`] with [`concurrency`], [`responses`], [`convert`] | requests to the old server, and its responses |
+//! | [`target`], [`fingerprints`], [`progress`] | access to this node, fingerprints of imported data, progress for the operator |
 //!
 //! Invariants
 //! - Every step is idempotent, so a run can continue after any crash.
@@ -16,30 +16,30 @@
 //! - Memory depends on the size of pages, plus 20 bytes for each user and channel.
 
 mod address;
-mod answers;
-mod changes;
 mod channels;
-mod check;
+mod checkpoint;
+mod concurrency;
+mod convert;
+mod fingerprints;
+mod incremental;
 pub mod limits;
-mod lists;
-mod look;
+mod list_replay;
 mod messages;
-mod news;
-mod ours;
-mod people;
-mod prints;
+mod metadata_log;
+mod probe;
 mod progress;
-mod record;
+mod responses;
 mod retention;
 mod run;
-mod saved;
 mod service;
 mod source;
+mod target;
 mod transfer;
-mod turns;
+mod users;
+mod verify;
 #[cfg(test)]
 #[path = "../../business/src/world.rs"]
 pub mod world;
 
-pub use check::Shown;
-pub use service::{ImportParts, Imports};
+pub use service::{ImportDeps, ImportService};
+pub use verify::ConversationReader;

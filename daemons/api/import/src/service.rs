@@ -12,76 +12,76 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status};
 use wk_business::node::owners::Owners;
-use wk_business::text::without_secrets;
-use wk_business::threads::Threads;
+use wk_business::text::redact_url;
+use wk_business::thread_pool::ThreadPool;
 use wk_config::{Retention, Secret};
 use wk_proto::api::v1 as pb;
 use wk_proto::api::v1::import_server::{Import, ImportServer};
 use wk_proto::cluster::v1::Code;
-use wk_rpc::ClusterData;
+use wk_rpc::ClusterDataClient;
 use wk_rpc::status::with_code;
 use wk_types::{Exit, NodeId};
 
 use super::address;
-use super::check::Shown;
-use super::look::look;
-use super::ours::Ours;
-use super::prints::Prints;
+use super::checkpoint::{Checkpoint, ImportFolder};
+use super::fingerprints::Fingerprints;
+use super::probe::probe;
 use super::progress::{Progress, now_ms};
-use super::run::{Ending, Run};
-use super::saved::{Folder, Saved};
+use super::run::{ImportError, ImportRun};
 use super::source::Source;
-use crate::limits::{IMPORT_FIRST_PATIENCE, IMPORT_PARALLEL, IMPORT_PARALLEL_MAX};
+use super::target::Target;
+use super::verify::ConversationReader;
+use crate::limits::{IMPORT_CONCURRENCY, IMPORT_CONCURRENCY_MAX, IMPORT_PROBE_TIMEOUT};
 
 /// Interval between attempts to lock the folder, while the previous process still uses it.
-const LOCK_EVERY: Duration = Duration::from_millis(500);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of closed channels that the notice in `wkctl status` lists.
-const CLOSED_NAMED: usize = 3;
+const CLOSED_LISTED_MAX: usize = 3;
 /// Maximum wait for a run to end after it was told to stop.
-const STOP_WITHIN: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Dependencies of the service.
 #[derive(Clone)]
-pub struct ImportParts {
-    pub data: ClusterData,
+pub struct ImportDeps {
+    pub cluster: ClusterDataClient,
     pub owners: Owners,
-    pub shown: Shown,
-    /// Number of this node in the cluster.
-    pub me: NodeId,
+    pub conversation_reader: ConversationReader,
+    /// Id of this node in the cluster.
+    pub node_id: NodeId,
     /// Further advice for operators who import data.
     pub advice: Option<String>,
     /// Retention limits of this node, which also delete imported messages.
     pub retention: Retention,
     /// Sets the notice of the import in `wkctl status`.
-    pub notice: Arc<dyn Fn(Option<String>) + Send + Sync>,
+    pub set_notice: Arc<dyn Fn(Option<String>) + Send + Sync>,
     /// Threads that do the work, because the thread that serves the sockets must not be blocked.
-    pub threads: Threads,
+    pub pool: ThreadPool,
 }
 
-impl std::fmt::Debug for ImportParts {
+impl std::fmt::Debug for ImportDeps {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ImportParts").finish_non_exhaustive()
+        f.debug_struct("ImportDeps").finish_non_exhaustive()
     }
 }
 
 /// Import service. Cheap to clone.
 #[derive(Clone)]
-pub struct Imports(Arc<Shared>);
+pub struct ImportService(Arc<Shared>);
 
-impl std::fmt::Debug for Imports {
+impl std::fmt::Debug for ImportService {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Imports").finish_non_exhaustive()
+        f.debug_struct("ImportService").finish_non_exhaustive()
     }
 }
 
 struct Shared {
-    parts: ImportParts,
-    folder: Folder,
-    current: Mutex<Current>,
+    deps: ImportDeps,
+    folder: ImportFolder,
+    current: Mutex<CurrentRun>,
     /// Number of starts and stops. If it changes during a search for closed channels, the result is out of date.
-    changes: AtomicU64,
+    generation: AtomicU64,
     /// Held during a start or a stop, so that they never run in parallel.
-    turn: tokio::sync::Mutex<()>,
+    control_lock: tokio::sync::Mutex<()>,
     tasks: TaskTracker,
     /// Cancelled when the process ends.
     stop: CancellationToken,
@@ -89,7 +89,7 @@ struct Shared {
 
 /// Current run, or the last one.
 #[derive(Default)]
-struct Current {
+struct CurrentRun {
     progress: Progress,
     /// Address of the old server, as it was saved.
     address: String,
@@ -97,14 +97,22 @@ struct Current {
     stop: Option<CancellationToken>,
 }
 
-impl Imports {
-    /// `data`: data folder of the node.
-    pub fn new(parts: ImportParts, data: &Path) -> Self {
-        let folder = Folder::of(data);
+impl ImportService {
+    /// `data_dir`: data folder of the node.
+    pub fn new(deps: ImportDeps, data_dir: &Path) -> Self {
+        let folder = ImportFolder::new(data_dir);
         let current = Mutex::default();
-        let changes = AtomicU64::default();
-        let turn = tokio::sync::Mutex::default();
-        Self(Arc::new(Shared { parts, folder, current, changes, turn, tasks: TaskTracker::new(), stop: CancellationToken::new() }))
+        let generation = AtomicU64::default();
+        let control_lock = tokio::sync::Mutex::default();
+        Self(Arc::new(Shared {
+            deps,
+            folder,
+            current,
+            generation,
+            control_lock,
+            tasks: TaskTracker::new(),
+            stop: CancellationToken::new(),
+        }))
     }
 
     /// Returns the gRPC service for the link socket.
@@ -115,67 +123,72 @@ impl Imports {
     /// Continues the run of the previous process, or shows how the last run ended.
     pub fn resume(&self) {
         // A new run may have been started before clients were admitted.
-        if self.running().is_some_and(|(progress, ..)| !progress.state().dry_run) {
+        if self.active_run().is_some_and(|(progress, ..)| !progress.state().dry_run) {
             return;
         }
         match self.0.folder.read() {
-            Some(saved) if saved.state.end.is_none() => {
-                tracing::info!(address = saved.state.address, "import is resumed");
-                let progress = Progress::of(saved.state.clone());
-                return self.begin(saved, progress);
+            Some(checkpoint) if checkpoint.state.end.is_none() => {
+                tracing::info!(address = checkpoint.state.address, "import is resumed");
+                let progress = Progress::from_state(checkpoint.state.clone());
+                return self.spawn_run(checkpoint, progress);
             }
-            Some(saved) => *self.0.current.lock() = Current { progress: Progress::of(saved.state), address: saved.address, stop: None },
+            Some(checkpoint) => {
+                *self.0.current.lock() =
+                    CurrentRun { progress: Progress::from_state(checkpoint.state), address: checkpoint.address, stop: None }
+            }
             None => {}
         }
         // A restored backup can contain channels that are closed for writing, even if the import folder is missing.
-        let imports = self.clone();
-        self.0.tasks.spawn(async move { imports.0.stop.run_until_cancelled(imports.tell_closed()).await });
+        let service = self.clone();
+        self.0.tasks.spawn(async move { service.0.stop.run_until_cancelled(service.report_closed_channels()).await });
     }
 
     /// Tells operators which channels are closed for writing although no import is running.
-    async fn tell_closed(&self) {
-        let ours = Ours::new(self.0.parts.data.clone(), self.0.parts.owners.clone(), Progress::default());
-        let changes = self.0.changes.load(Ordering::Relaxed);
-        match ours.closed(CLOSED_NAMED + 1).await {
-            Ok(closed) if self.0.changes.load(Ordering::Relaxed) == changes => (self.0.parts.notice)(left_closed(&closed)),
+    async fn report_closed_channels(&self) {
+        let target = Target::new(self.0.deps.cluster.clone(), self.0.deps.owners.clone(), Progress::default());
+        let generation = self.0.generation.load(Ordering::Relaxed);
+        match target.closed_channels(CLOSED_LISTED_MAX + 1).await {
+            Ok(closed) if self.0.generation.load(Ordering::Relaxed) == generation => {
+                (self.0.deps.set_notice)(closed_channels_notice(&closed))
+            }
             Ok(_) => {}
             Err(err) => tracing::warn!(%err, "cannot tell whether an import has left channels closed for writing"),
         }
     }
 
     /// Interrupts the run. The next process continues it.
-    pub async fn finish(&self) {
+    pub async fn shutdown(&self) {
         self.0.stop.cancel();
         self.0.tasks.close();
         self.0.tasks.wait().await;
     }
 
-    fn begin(&self, saved: Saved, progress: Progress) {
+    fn spawn_run(&self, checkpoint: Checkpoint, progress: Progress) {
         let (shared, stop) = (Arc::clone(&self.0), self.0.stop.child_token());
-        *self.0.current.lock() = Current { progress: progress.clone(), address: saved.address.clone(), stop: Some(stop.clone()) };
-        self.0.changed();
-        let threads = self.0.parts.threads.clone();
+        *self.0.current.lock() = CurrentRun { progress: progress.clone(), address: checkpoint.address.clone(), stop: Some(stop.clone()) };
+        self.0.clear_notice();
+        let pool = self.0.deps.pool.clone();
         let work = async move {
-            let ended = match stop.run_until_cancelled(shared.run(saved, &progress)).await {
-                Some(Ok(text)) => text.map(|text| (finished(&progress.state()), text)),
-                Some(Err(ending)) => Some((ending.exit(), ending.text())),
+            let outcome = match stop.run_until_cancelled(shared.run(checkpoint, &progress)).await {
+                Some(Ok(text)) => text.map(|text| (final_exit_code(&progress.state()), text)),
+                Some(Err(err)) => Some((err.exit_code(), err.operator_text())),
                 None => None,
             };
-            let has_ended = ended.is_some();
-            if let Some((exit, text)) = ended {
+            let has_ended = outcome.is_some();
+            if let Some((exit, text)) = outcome {
                 tracing::info!(code = exit.code(), text, "import has ended");
-                shared.ended(&progress, exit, text).await;
+                shared.record_end(&progress, exit, text).await;
             }
             stop.cancel();
             if has_ended {
-                shared.stop.clone().run_until_cancelled(Self(shared).tell_closed()).await;
+                shared.stop.clone().run_until_cancelled(Self(shared).report_closed_channels()).await;
             }
         };
-        self.0.tasks.spawn(async move { threads.run(Box::pin(work)).await });
+        self.0.tasks.spawn(async move { pool.run(Box::pin(work)).await });
     }
 
     /// Returns the current run, if there is one.
-    fn running(&self) -> Option<(Progress, String, CancellationToken)> {
+    fn active_run(&self) -> Option<(Progress, String, CancellationToken)> {
         let current = self.0.current.lock();
         let stop = current.stop.clone().filter(|stop| !stop.is_cancelled())?;
         Some((current.progress.clone(), current.address.clone(), stop))
@@ -183,160 +196,160 @@ impl Imports {
 }
 
 /// Notice about channels that are closed for writing. `None`: all are open.
-fn left_closed(channels: &[String]) -> Option<String> {
-    let more = if channels.len() > CLOSED_NAMED { " and others" } else { "" };
-    let named = channels.iter().take(CLOSED_NAMED).map(String::as_str).collect::<Vec<_>>().join(", ");
+fn closed_channels_notice(channels: &[String]) -> Option<String> {
+    let more = if channels.len() > CLOSED_LISTED_MAX { " and others" } else { "" };
+    let listed = channels.iter().take(CLOSED_LISTED_MAX).map(String::as_str).collect::<Vec<_>>().join(", ");
     (!channels.is_empty())
-        .then(|| format!("an import has left channels closed for writing: {named}{more}. `wkctl import --stop` opens them"))
+        .then(|| format!("an import has left channels closed for writing: {listed}{more}. `wkctl import --stop` opens them"))
 }
 
 /// Exit code of a run that was completed.
-fn finished(state: &pb::ImportState) -> Exit {
-    if state.left.iter().any(|left| super::check::DIFFERENCES.contains(&&*left.why)) { Exit::Incomplete } else { Exit::Done }
+fn final_exit_code(state: &pb::ImportState) -> Exit {
+    if state.left.iter().any(|skipped| super::verify::MISMATCH_REASONS.contains(&&*skipped.why)) { Exit::Incomplete } else { Exit::Success }
 }
 
 impl Shared {
     /// Removes the notice about closed channels, at a start or after a stop.
-    fn changed(&self) {
-        self.changes.fetch_add(1, Ordering::Relaxed);
-        (self.parts.notice)(None);
+    fn clear_notice(&self) {
+        self.generation.fetch_add(1, Ordering::Relaxed);
+        (self.deps.set_notice)(None);
     }
 
     /// Returns the final text for the operator, which may be empty. `None`: the previous process has already ended the run and saved the result.
-    async fn run(&self, saved: Saved, progress: &Progress) -> Result<Option<String>, Ending> {
-        let lock = Arc::new(self.lock(progress).await?);
-        let (prints, later) = {
+    async fn run(&self, checkpoint: Checkpoint, progress: &Progress) -> Result<Option<String>, ImportError> {
+        let lock = Arc::new(self.acquire_lock(progress).await?);
+        let (fingerprints, stored) = {
             let folder = self.folder.clone();
-            let read = move || Prints::open(folder.path()).map(|prints| (prints, folder.read()));
+            let read = move || Fingerprints::open(folder.path()).map(|fingerprints| (fingerprints, folder.read()));
             tokio::task::spawn_blocking(read).await.map_err(io::Error::other)??
         };
         // The previous process may have continued the run while this one waited for the lock.
-        let saved = later.filter(|later| later.state.run == saved.state.run).unwrap_or(saved);
-        progress.replace(saved.state.clone());
-        if saved.state.end.is_some() {
+        let checkpoint = stored.filter(|stored| stored.state.run == checkpoint.state.run).unwrap_or(checkpoint);
+        progress.replace(checkpoint.state.clone());
+        if checkpoint.state.end.is_some() {
             return Ok(None);
         }
-        let url = address::read(&saved.address).map_err(io::Error::other)?;
-        let parallel = if saved.parallel == 0 { IMPORT_PARALLEL } else { saved.parallel.min(IMPORT_PARALLEL_MAX) };
-        let run = Run {
-            source: Source::new(url, Secret::new(&*saved.token), parallel, progress.clone())?,
-            ours: Ours::new(self.parts.data.clone(), self.parts.owners.clone(), progress.clone()),
-            shown: self.parts.shown.clone(),
-            prints: Arc::new(prints),
+        let url = address::parse(&checkpoint.address).map_err(io::Error::other)?;
+        let concurrency = if checkpoint.concurrency == 0 { IMPORT_CONCURRENCY } else { checkpoint.concurrency.min(IMPORT_CONCURRENCY_MAX) };
+        let run = ImportRun {
+            source: Source::new(url, Secret::new(&*checkpoint.token), concurrency, progress.clone())?,
+            target: Target::new(self.deps.cluster.clone(), self.deps.owners.clone(), progress.clone()),
+            conversation_reader: self.deps.conversation_reader.clone(),
+            fingerprints: Arc::new(fingerprints),
             progress: progress.clone(),
-            dry: saved.state.dry_run,
-            hold: saved.hold,
-            at_once: parallel,
-            retention: self.parts.retention.clone(),
+            is_dry_run: checkpoint.state.dry_run,
+            hold: checkpoint.hold,
+            concurrency,
+            retention: self.deps.retention.clone(),
             folder: self.folder.clone(),
             lock,
-            saved: Mutex::new(saved),
-            seen: Mutex::default(),
-            listed: Mutex::default(),
-            lists: tokio::sync::Mutex::default(),
-            one_takes: Mutex::default(),
+            checkpoint: Mutex::new(checkpoint),
+            visited: Mutex::default(),
+            list_channels: Mutex::default(),
+            replayed_lists: tokio::sync::Mutex::default(),
+            time_per_user: Mutex::default(),
         };
-        run.go().await?;
-        Ok(Some(if run.dry { run.estimate() } else { String::new() }))
+        run.execute().await?;
+        Ok(Some(if run.is_dry_run { run.estimate_duration() } else { String::new() }))
     }
 
     /// Waits until no other process uses the folder.
-    async fn lock(&self, progress: &Progress) -> io::Result<std::fs::File> {
-        self.folder.make()?;
+    async fn acquire_lock(&self, progress: &Progress) -> io::Result<std::fs::File> {
+        self.folder.create()?;
         loop {
             if let Some(lock) = self.folder.lock()? {
-                progress.trouble(String::new());
+                progress.set_problem(String::new());
                 return Ok(lock);
             }
-            progress.trouble("the process before this one has not ended yet".to_owned());
-            sleep(LOCK_EVERY).await;
+            progress.set_problem("the process before this one has not ended yet".to_owned());
+            sleep(LOCK_RETRY_INTERVAL).await;
         }
     }
 
     /// Saves the end of a run, and deletes its token.
-    async fn ended(&self, progress: &Progress, exit: Exit, text: String) {
-        progress.end(exit, text);
+    async fn record_end(&self, progress: &Progress, exit: Exit, text: String) {
+        progress.finish(exit, text);
         let state = progress.state();
         if state.dry_run {
             return;
         }
         let folder = self.folder.clone();
-        let written = tokio::task::spawn_blocking(move || {
-            let saved = folder.read().unwrap_or_default();
-            folder.write(&Saved { token: String::new(), state, ..saved })
+        let task = tokio::task::spawn_blocking(move || {
+            let checkpoint = folder.read().unwrap_or_default();
+            folder.write(&Checkpoint { token: String::new(), state, ..checkpoint })
         });
-        if let Ok(Err(err)) = written.await {
+        if let Ok(Err(err)) = task.await {
             tracing::warn!(%err, "cannot save that the import has ended: the next api process will resume it");
         }
     }
 
     /// Checks the old server. Returns the state with which a run starts, or the reason why it cannot start.
-    async fn look(&self, request: pb::StartImportRequest) -> Result<Saved, (Exit, String)> {
-        let url = address::read(&request.address).map_err(|text| (Exit::Usage, text))?;
+    async fn prepare_run(&self, request: pb::StartImportRequest) -> Result<Checkpoint, (Exit, String)> {
+        let url = address::parse(&request.address).map_err(|text| (Exit::Usage, text))?;
         let token = Secret::new(request.token.trim());
         let source = Source::new(url.clone(), token, 1, Progress::default()).map_err(|err| (Exit::Usage, err.to_string()))?;
-        let mut found = look(&source.with_patience(IMPORT_FIRST_PATIENCE), &url, self.parts.me).await?;
-        if self.parts.retention != Retention::default() {
+        let mut probed = probe(&source.with_retry_timeout(IMPORT_PROBE_TIMEOUT), &url, self.deps.node_id).await?;
+        if self.deps.retention != Retention::default() {
             let text = "`retention` of this server also applies to old messages: those over a limit are deleted after the import";
-            found.warnings.push(text.to_owned());
+            probed.warnings.push(text.to_owned());
         }
-        found.warnings.extend(self.parts.advice.clone());
-        let before = if request.dry_run { Saved::default() } else { self.folder.read().unwrap_or_default() };
-        let goes_on = before.parts > 0 && before.address == url.as_str() && before.nodes == found.nodes;
-        let before = if goes_on { before } else { before.ended() };
+        probed.warnings.extend(self.deps.advice.clone());
+        let previous = if request.dry_run { Checkpoint::default() } else { self.folder.read().unwrap_or_default() };
+        let is_resume = previous.steps_done > 0 && previous.address == url.as_str() && previous.nodes == probed.nodes;
+        let previous = if is_resume { previous } else { previous.into_next_run() };
         let state = pb::ImportState {
             run: now_ms(),
-            address: without_secrets(url.as_str()),
+            address: redact_url(url.as_str()),
             dry_run: request.dry_run,
-            warnings: found.warnings,
-            rows: before.state.rows.clone(),
-            left: before.state.left.clone(),
+            warnings: probed.warnings,
+            rows: previous.state.rows.clone(),
+            left: previous.state.left.clone(),
             ..pb::ImportState::default()
         };
-        Ok(Saved {
+        Ok(Checkpoint {
             address: url.into(),
             token: request.token.trim().to_owned(),
             hold: request.hold,
-            parallel: usize::try_from(request.parallel).unwrap_or(0),
-            nodes: found.nodes,
+            concurrency: usize::try_from(request.parallel).unwrap_or(0),
+            nodes: probed.nodes,
             state,
-            ..before
+            ..previous
         })
     }
 }
 
 #[tonic::async_trait]
-impl Import for Imports {
+impl Import for ImportService {
     async fn start(&self, request: Request<pb::StartImportRequest>) -> Result<Response<pb::StartImportReply>, Status> {
-        let _turn = self.0.turn.lock().await;
+        let _guard = self.0.control_lock.lock().await;
         let request = request.into_inner();
         let refused = |(exit, text): (Exit, String)| {
             let refused = Some(pb::ImportEnd { code: exit.code().into(), text });
             Ok(Response::new(pb::StartImportReply { refused, state: None }))
         };
-        if let Some((progress, address, _)) = self.running() {
+        if let Some((progress, address, _)) = self.active_run() {
             let state = progress.state();
-            let is_same = address::read(&request.address).is_ok_and(|url| url.as_str() == address) && state.dry_run == request.dry_run;
+            let is_same = address::parse(&request.address).is_ok_and(|url| url.as_str() == address) && state.dry_run == request.dry_run;
             if !is_same {
                 let text = format!("an import from {} is running: `wkctl import --stop` ends it", state.address);
                 return refused((Exit::Temporary, text));
             }
             return Ok(Response::new(pb::StartImportReply { refused: None, state: Some(state) }));
         }
-        let saved = match self.0.look(request).await {
-            Ok(saved) => saved,
-            Err(why) => return refused(why),
+        let checkpoint = match self.0.prepare_run(request).await {
+            Ok(checkpoint) => checkpoint,
+            Err(reason) => return refused(reason),
         };
-        let progress = Progress::of(saved.state.clone());
-        if !saved.state.dry_run {
+        let progress = Progress::from_state(checkpoint.state.clone());
+        if !checkpoint.state.dry_run {
             // Once this is written, the run continues after any crash.
-            let (folder, saved) = (self.0.folder.clone(), saved.clone());
-            let written = tokio::task::spawn_blocking(move || folder.make().and_then(|()| folder.write(&saved))).await;
-            if let Err(err) = written.unwrap_or_else(|err| Err(io::Error::other(err))) {
+            let (folder, checkpoint) = (self.0.folder.clone(), checkpoint.clone());
+            let task = tokio::task::spawn_blocking(move || folder.create().and_then(|()| folder.write(&checkpoint))).await;
+            if let Err(err) = task.unwrap_or_else(|err| Err(io::Error::other(err))) {
                 return refused((Exit::Incomplete, format!("{}: {err}", self.0.folder.path().display())));
             }
         }
-        self.begin(saved, progress.clone());
+        self.spawn_run(checkpoint, progress.clone());
         Ok(Response::new(pb::StartImportReply { refused: None, state: Some(progress.state()) }))
     }
 
@@ -346,22 +359,22 @@ impl Import for Imports {
     }
 
     async fn stop(&self, _: Request<pb::StopImportRequest>) -> Result<Response<pb::ImportState>, Status> {
-        let _turn = self.0.turn.lock().await;
-        if let Some((progress, _, stop)) = self.running() {
+        let _guard = self.0.control_lock.lock().await;
+        if let Some((progress, _, stop)) = self.active_run() {
             stop.cancel();
-            let since = Instant::now();
+            let started = Instant::now();
             // The run releases its lock when it has ended.
-            while !self.0.folder.lock().is_ok_and(|lock| lock.is_some()) && since.elapsed() < STOP_WITHIN {
-                sleep(LOCK_EVERY / 10).await;
+            while !self.0.folder.lock().is_ok_and(|lock| lock.is_some()) && started.elapsed() < STOP_TIMEOUT {
+                sleep(LOCK_RETRY_INTERVAL / 10).await;
             }
-            self.0.ended(&progress, Exit::Cancelled, "it was stopped".to_owned()).await;
+            self.0.record_end(&progress, Exit::Cancelled, "it was stopped".to_owned()).await;
         }
         let progress = self.0.current.lock().progress.clone();
-        let ours = Ours::new(self.0.parts.data.clone(), self.0.parts.owners.clone(), progress.clone());
-        let failed = |err: &dyn std::error::Error| with_code(Code::NotReady, format!("channels may still be closed for writing: {err}"));
-        let opened = ours.open_all().await.map_err(|err| failed(&err))?;
-        ours.forget().await.map_err(|err| failed(&err))?;
-        self.0.changed();
+        let target = Target::new(self.0.deps.cluster.clone(), self.0.deps.owners.clone(), progress.clone());
+        let to_status = |err: &dyn std::error::Error| with_code(Code::NotReady, format!("channels may still be closed for writing: {err}"));
+        let opened = target.open_all().await.map_err(|err| to_status(&err))?;
+        target.invalidate_caches().await.map_err(|err| to_status(&err))?;
+        self.0.clear_notice();
         tracing::info!(opened, "import was stopped");
         Ok(Response::new(progress.state()))
     }
@@ -369,10 +382,10 @@ impl Import for Imports {
 
 #[cfg(test)]
 mod tests {
-    use wk_business::conversations::Turns;
+    use wk_business::conversations::ReadPermits;
     use wk_business::metrics::ApiMetrics;
 
-    use crate::world::World;
+    use crate::world::FakeCluster;
     use tokio::sync::watch;
     use wk_rpc::{Table, TableWatch};
     use wk_telemetry::Metrics;
@@ -380,44 +393,48 @@ mod tests {
     use super::*;
 
     #[test]
-    fn operators_hear_which_channels_are_closed_and_how_to_open_them() {
-        let told = |channels: &[&str]| left_closed(&channels.iter().map(ToString::to_string).collect::<Vec<_>>());
-        assert_eq!(told(&[]), None);
-        assert!(told(&["a", "b"]).is_some_and(|text| text.contains(": a, b. `wkctl import --stop`")));
-        assert!(told(&["a", "b", "c", "d"]).is_some_and(|text| text.contains(": a, b, c and others.")));
+    fn notice_lists_closed_channels_and_the_remedy() {
+        let notice = |channels: &[&str]| closed_channels_notice(&channels.iter().map(ToString::to_string).collect::<Vec<_>>());
+        assert_eq!(notice(&[]), None);
+        assert!(notice(&["a", "b"]).is_some_and(|text| text.contains(": a, b. `wkctl import --stop`")));
+        assert!(notice(&["a", "b", "c", "d"]).is_some_and(|text| text.contains(": a, b, c and others.")));
     }
 
     /// The previous process may still use the folder, and complete the run.
     #[tokio::test]
-    async fn a_run_goes_on_once_and_the_end_that_was_told_stays() {
+    async fn resume_is_idempotent_and_keeps_a_saved_result() {
         let (dir, metrics) = (tempfile::tempdir().unwrap(), ApiMetrics::new(&Metrics::new()));
-        let (_published, table) = watch::channel(Arc::new(Table::default()));
+        let (_table_tx, table) = watch::channel(Arc::new(Table::default()));
         let table = TableWatch::from_channel(table);
-        let parts = ImportParts {
-            data: ClusterData::connect(table.clone()),
+        let deps = ImportDeps {
+            cluster: ClusterDataClient::connect(table.clone()),
             owners: Owners::new(table, metrics.owner_retries),
-            shown: Shown { node: Arc::new(World::default()), turns: Turns::new(metrics.conversations_cut), most: 1 },
-            me: NodeId(1),
+            conversation_reader: ConversationReader {
+                node: Arc::new(FakeCluster::default()),
+                permits: ReadPermits::new(metrics.conversations_truncated),
+                conversations_max: 1,
+            },
+            node_id: NodeId(1),
             advice: None,
             retention: Retention::default(),
-            threads: Threads::start(1).unwrap(),
-            notice: Arc::new(|_| ()),
+            pool: ThreadPool::start(1).unwrap(),
+            set_notice: Arc::new(|_| ()),
         };
-        let imports = Imports::new(parts, dir.path());
-        let folder = imports.0.folder.clone();
-        folder.make().unwrap();
-        let before = folder.lock().unwrap();
-        let goes_on = Saved { state: pb::ImportState { run: 7, ..pb::ImportState::default() }, ..Saved::default() };
-        folder.write(&goes_on).unwrap();
-        imports.resume();
-        imports.resume();
-        assert_eq!(imports.0.tasks.len(), 1);
+        let service = ImportService::new(deps, dir.path());
+        let folder = service.0.folder.clone();
+        folder.create().unwrap();
+        let previous_lock = folder.lock().unwrap();
+        let unfinished = Checkpoint { state: pb::ImportState { run: 7, ..pb::ImportState::default() }, ..Checkpoint::default() };
+        folder.write(&unfinished).unwrap();
+        service.resume();
+        service.resume();
+        assert_eq!(service.0.tasks.len(), 1);
         let end = Some(pb::ImportEnd { code: Exit::Unreachable.code().into(), text: "the old server is silent".to_owned() });
-        folder.write(&Saved { state: pb::ImportState { end: end.clone(), ..goes_on.state.clone() }, ..goes_on }).unwrap();
-        drop(before);
-        imports.0.tasks.close();
-        imports.0.tasks.wait().await;
-        let told = imports.0.current.lock().progress.state().end;
-        assert_eq!((told, folder.read().unwrap().state.end), (end.clone(), end));
+        folder.write(&Checkpoint { state: pb::ImportState { end: end.clone(), ..unfinished.state.clone() }, ..unfinished }).unwrap();
+        drop(previous_lock);
+        service.0.tasks.close();
+        service.0.tasks.wait().await;
+        let reported = service.0.current.lock().progress.state().end;
+        assert_eq!((reported, folder.read().unwrap().state.end), (end.clone(), end));
     }
 }

@@ -1,5 +1,5 @@
 //! Requests to the old server. A failed request is retried, and each failure lowers the number of parallel requests. If the server does not answer
-//! for [`IMPORT_PATIENCE`], the run ends.
+//! for [`IMPORT_RETRY_TIMEOUT`], the run ends.
 
 use std::time::Duration;
 
@@ -12,15 +12,16 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 use wk_backends::limits::WEBHOOK_DIAL_TIMEOUT;
 use wk_backends::webhook::sender;
-use wk_business::limits::BODY_BYTES_BESIDE;
-use wk_business::text::without_secrets;
+use wk_business::limits::INLINE_BODY_BYTES_MAX;
+use wk_business::text::redact_url;
 use wk_config::Secret;
 
-use super::answers::{ListPage, Listed};
+use super::concurrency::AdaptiveLimiter;
 use super::progress::Progress;
-use super::turns::Turns;
+use super::responses::{ListEntry, ListPage};
 use crate::limits::{
-    IMPORT_ANSWER_BYTES_MAX, IMPORT_ATTEMPTS, IMPORT_PAGE, IMPORT_PATIENCE, IMPORT_PAUSE_MAX, IMPORT_PAUSE_MIN, IMPORT_REQUEST_DEADLINE,
+    IMPORT_ATTEMPTS_MAX, IMPORT_BACKOFF_MAX, IMPORT_BACKOFF_MIN, IMPORT_PAGE_SIZE, IMPORT_REQUEST_TIMEOUT, IMPORT_RESPONSE_BYTES_MAX,
+    IMPORT_RETRY_TIMEOUT,
 };
 
 /// Failed request to the old server.
@@ -28,52 +29,52 @@ use crate::limits::{
 pub(super) enum SourceError {
     /// The server has not answered for too long.
     #[error("the old server is silent: {0}")]
-    Silent(String),
+    Unresponsive(String),
     /// Status 401.
     #[error("the old server refuses the token")]
-    Token,
+    Unauthorized,
     /// Status 404.
     #[error("the old server does not know {0}")]
-    Missing(String),
+    NotFound(String),
     /// A redirect to the same route at another address.
     #[error("the old server has moved: wkctl import {0}")]
     Moved(String),
     /// The server always answers this request with an error, but it answers others.
-    #[error("the old server answers {asked} with {status}{colon}{text}", colon = if text.is_empty() { "" } else { ": " })]
+    #[error("the old server answers {request} with {status}{colon}{text}", colon = if text.is_empty() { "" } else { ": " })]
     Refused {
         /// Method and path.
-        asked: String,
+        request: String,
         /// HTTP status.
         status: u16,
-        /// Error text of the answer.
+        /// Error text of the response.
         text: String,
     },
-    /// The answer is larger than its limit.
+    /// The response is larger than its limit.
     #[error("the answer to {0} is too large")]
     TooLarge(String),
-    /// The server returns the same part of a list for every position.
+    /// The server returns the same page of a list for every position.
     #[error("the old server repeats a part of {0} endlessly: is there a cache in front of it?")]
-    Repeats(String),
-    /// The answer has another form than expected.
+    RepeatedPage(String),
+    /// The response has another form than expected.
     #[error("the answer to {0} is not that of an original 2.2: {1}")]
-    Strange(String, serde_json::Error),
+    UnexpectedFormat(String, serde_json::Error),
     /// The HTTP client cannot be created.
     #[error("no HTTP client; an address with https needs the CA certificates of the system (Debian package ca-certificates)")]
     Client(#[source] reqwest::Error),
 }
 
 /// Result of one attempt.
-enum Tried {
-    Answer(Vec<u8>),
+enum AttemptResult {
+    Success(Vec<u8>),
     /// Permanent failure.
     Failed(SourceError),
     /// Temporary failure: status (0: none) and a text.
-    Again(u16, String),
+    Retry(u16, String),
 }
 
 /// A request.
 #[derive(Debug, Clone)]
-struct Ask {
+struct SourceRequest {
     method: Method,
     url: Url,
     /// JSON; empty: none.
@@ -81,9 +82,9 @@ struct Ask {
     bytes_max: usize,
 }
 
-impl Ask {
+impl SourceRequest {
     /// Method and path, for error texts.
-    fn name(&self) -> String {
+    fn describe(&self) -> String {
         format!("{} {}", self.method, self.url.path())
     }
 }
@@ -95,12 +96,12 @@ pub(super) struct Source {
     base: Url,
     token: Secret,
     /// Limits parallel requests.
-    turns: Turns,
-    /// Time of the last successful answer.
-    heard: Mutex<Instant>,
-    /// Milliseconds by which the clock of the old server is ahead, from its last answer.
-    ahead_ms: Mutex<i64>,
-    patience: Duration,
+    limiter: AdaptiveLimiter,
+    /// Time of the last successful response.
+    last_success: Mutex<Instant>,
+    /// Milliseconds by which the clock of the old server is ahead, from its last response.
+    clock_skew_ms: Mutex<i64>,
+    retry_timeout: Duration,
     progress: Progress,
 }
 
@@ -112,45 +113,54 @@ impl Source {
     pub(super) fn new(base: Url, token: Secret, parallel: usize, progress: Progress) -> Result<Self, SourceError> {
         // Redirects are not followed. They would send the token to another host, and change each POST to a GET.
         let builder = || {
-            let builder = Client::builder().connect_timeout(WEBHOOK_DIAL_TIMEOUT).timeout(IMPORT_REQUEST_DEADLINE);
+            let builder = Client::builder().connect_timeout(WEBHOOK_DIAL_TIMEOUT).timeout(IMPORT_REQUEST_TIMEOUT);
             builder.redirect(Policy::none()).no_proxy()
         };
-        let client = sender::build(&[base.as_str()], builder).map_err(SourceError::Client)?;
-        let (turns, heard) = (Turns::new(parallel), Mutex::new(Instant::now()));
-        Ok(Self { client, base, token, turns, heard, ahead_ms: Mutex::default(), patience: IMPORT_PATIENCE, progress })
+        let client = sender::build_client(&[base.as_str()], builder).map_err(SourceError::Client)?;
+        let (limiter, last_success) = (AdaptiveLimiter::new(parallel), Mutex::new(Instant::now()));
+        Ok(Self {
+            client,
+            base,
+            token,
+            limiter,
+            last_success,
+            clock_skew_ms: Mutex::default(),
+            retry_timeout: IMPORT_RETRY_TIMEOUT,
+            progress,
+        })
     }
 
-    /// Sets how long requests are retried. Used to fail early while an operator waits for the answer.
-    pub(super) fn with_patience(self, patience: Duration) -> Self {
-        Self { patience, ..self }
+    /// Sets how long requests are retried. Used to fail early while an operator waits for the response.
+    pub(super) fn with_retry_timeout(self, retry_timeout: Duration) -> Self {
+        Self { retry_timeout, ..self }
     }
 
     /// Whether the old server needs a token.
-    pub(super) fn wants_token(&self) -> bool {
+    pub(super) fn has_token(&self) -> bool {
         !self.token.is_empty()
     }
 
     /// Milliseconds by which the old server's clock is ahead of ours, accurate to a second.
-    pub(super) fn ahead_ms(&self) -> i64 {
-        *self.ahead_ms.lock()
+    pub(super) fn clock_skew_ms(&self) -> i64 {
+        *self.clock_skew_ms.lock()
     }
 
     /// `GET`. The parts of the path are encoded.
     pub(super) async fn get<T: DeserializeOwned + Send + 'static>(&self, path: &[&str], query: &[(&str, &str)]) -> Result<T, SourceError> {
-        self.ask(&self.request(Method::GET, path, query)).await
+        self.send_with_retries(&self.build_request(Method::GET, path, query)).await
     }
 
-    /// `POST` with a JSON body. `bytes_max`: maximum size of the answer.
+    /// `POST` with a JSON body. `bytes_max`: maximum size of the response.
     pub(super) async fn post<T: DeserializeOwned + Send + 'static>(
         &self,
         path: &[&str],
         body: &Value,
         bytes_max: usize,
     ) -> Result<T, SourceError> {
-        self.ask(&Ask { body: body.to_string(), bytes_max, ..self.request(Method::POST, path, &[]) }).await
+        self.send_with_retries(&SourceRequest { body: body.to_string(), bytes_max, ..self.build_request(Method::POST, path, &[]) }).await
     }
 
-    fn request(&self, method: Method, path: &[&str], query: &[(&str, &str)]) -> Ask {
+    fn build_request(&self, method: Method, path: &[&str], query: &[(&str, &str)]) -> SourceRequest {
         let mut url = self.base.clone();
         if let Ok(mut segments) = url.path_segments_mut() {
             segments.pop_if_empty().extend(path);
@@ -158,111 +168,119 @@ impl Source {
         if !query.is_empty() {
             url.query_pairs_mut().extend_pairs(query);
         }
-        Ask { method, url, body: String::new(), bytes_max: IMPORT_ANSWER_BYTES_MAX }
+        SourceRequest { method, url, body: String::new(), bytes_max: IMPORT_RESPONSE_BYTES_MAX }
     }
 
     /// Retries a request until it succeeds, fails permanently, or the server is silent for too long.
-    async fn ask<T: DeserializeOwned + Send + 'static>(&self, ask: &Ask) -> Result<T, SourceError> {
-        let first = Instant::now();
-        let mut pause = IMPORT_PAUSE_MIN;
+    async fn send_with_retries<T: DeserializeOwned + Send + 'static>(&self, request: &SourceRequest) -> Result<T, SourceError> {
+        let started = Instant::now();
+        let mut backoff = IMPORT_BACKOFF_MIN;
         let mut failures = 0;
         loop {
-            let turn = self.turns.take().await;
-            let (status, text) = match self.attempt(ask).await {
-                Tried::Answer(bytes) => {
-                    turn.went_well();
-                    self.progress.trouble(String::new());
-                    return read(bytes).await.map_err(|err| SourceError::Strange(ask.name(), err));
+            let permit = self.limiter.acquire().await;
+            let (status, text) = match self.attempt(request).await {
+                AttemptResult::Success(bytes) => {
+                    permit.record_success();
+                    self.progress.set_problem(String::new());
+                    return parse_json(bytes).await.map_err(|err| SourceError::UnexpectedFormat(request.describe(), err));
                 }
-                Tried::Failed(err) => return Err(err),
-                Tried::Again(status, text) => (status, text),
+                AttemptResult::Failed(err) => return Err(err),
+                AttemptResult::Retry(status, text) => (status, text),
             };
-            turn.failed();
+            permit.record_failure();
             failures += 1;
-            let heard = *self.heard.lock();
-            if heard.elapsed() > self.patience && first.elapsed() > self.patience {
-                return Err(SourceError::Silent(if status > 0 { format!("{} answers {status} {text}", ask.name()) } else { text }));
+            let last_success = *self.last_success.lock();
+            if last_success.elapsed() > self.retry_timeout && started.elapsed() > self.retry_timeout {
+                return Err(SourceError::Unresponsive(if status > 0 {
+                    format!("{} answers {status} {text}", request.describe())
+                } else {
+                    text
+                }));
             }
             // Other requests succeed, so this one fails permanently.
-            if status > 0 && failures >= IMPORT_ATTEMPTS && (heard > first || self.is_well().await) {
-                return Err(SourceError::Refused { asked: ask.name(), status, text });
+            if status > 0 && failures >= IMPORT_ATTEMPTS_MAX && (last_success > started || self.is_healthy().await) {
+                return Err(SourceError::Refused { request: request.describe(), status, text });
             }
-            self.progress.trouble(format!("the old server does not answer {}: {text}", ask.name()));
-            sleep(pause.min(self.patience)).await;
-            pause = (pause * 2).min(IMPORT_PAUSE_MAX);
+            self.progress.set_problem(format!("the old server does not answer {}: {text}", request.describe()));
+            sleep(backoff.min(self.retry_timeout)).await;
+            backoff = (backoff * 2).min(IMPORT_BACKOFF_MAX);
         }
     }
 
     /// Whether the old server answers a request that cannot fail on a healthy server.
-    async fn is_well(&self) -> bool {
-        !matches!(self.attempt(&self.request(Method::GET, &["cluster", "allslot"], &[])).await, Tried::Again(..))
+    async fn is_healthy(&self) -> bool {
+        !matches!(self.attempt(&self.build_request(Method::GET, &["cluster", "allslot"], &[])).await, AttemptResult::Retry(..))
     }
 
-    async fn attempt(&self, ask: &Ask) -> Tried {
-        let mut request = self.client.request(ask.method.clone(), ask.url.clone());
+    async fn attempt(&self, source_request: &SourceRequest) -> AttemptResult {
+        let mut request = self.client.request(source_request.method.clone(), source_request.url.clone());
         if !self.token.is_empty() {
             request = request.header("token", self.token.expose());
         }
-        if !ask.body.is_empty() {
-            request = request.header(CONTENT_TYPE, "application/json").body(ask.body.clone());
+        if !source_request.body.is_empty() {
+            request = request.header(CONTENT_TYPE, "application/json").body(source_request.body.clone());
         }
-        let mut answer = match request.send().await {
-            Ok(answer) => answer,
-            Err(err) => return Tried::Again(0, cause(&err.without_url())),
+        let mut response = match request.send().await {
+            Ok(response) => response,
+            Err(err) => return AttemptResult::Retry(0, root_cause(&err.without_url())),
         };
-        let (status, moved) = (answer.status(), self.moved(ask, &answer));
-        let date = answer.headers().get(DATE).and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
+        let (status, new_base) = (response.status(), self.redirect_base(source_request, &response));
+        let date = response.headers().get(DATE).and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
         let mut body = Vec::new();
         loop {
-            match answer.chunk().await {
-                Ok(Some(chunk)) if body.len() + chunk.len() > ask.bytes_max => return Tried::Failed(SourceError::TooLarge(ask.name())),
+            match response.chunk().await {
+                Ok(Some(chunk)) if body.len() + chunk.len() > source_request.bytes_max => {
+                    return AttemptResult::Failed(SourceError::TooLarge(source_request.describe()));
+                }
                 Ok(Some(chunk)) => body.extend_from_slice(&chunk),
                 Ok(None) => break,
-                Err(err) => return Tried::Again(0, cause(&err.without_url())),
+                Err(err) => return AttemptResult::Retry(0, root_cause(&err.without_url())),
             }
         }
         match status {
             StatusCode::OK => {
-                *self.heard.lock() = Instant::now();
-                let theirs = date.and_then(|date| date.duration_since(std::time::UNIX_EPOCH).ok());
-                if let Some(theirs) = theirs.and_then(|theirs| i64::try_from(theirs.as_millis()).ok()) {
-                    *self.ahead_ms.lock() = theirs - wk_rpc::clock::unix_ms();
+                *self.last_success.lock() = Instant::now();
+                let remote_time = date.and_then(|date| date.duration_since(std::time::UNIX_EPOCH).ok());
+                if let Some(remote_time) = remote_time.and_then(|remote_time| i64::try_from(remote_time.as_millis()).ok()) {
+                    *self.clock_skew_ms.lock() = remote_time - wk_rpc::clock::unix_ms();
                 }
-                Tried::Answer(body)
+                AttemptResult::Success(body)
             }
-            StatusCode::UNAUTHORIZED => Tried::Failed(SourceError::Token),
-            StatusCode::NOT_FOUND => Tried::Failed(SourceError::Missing(ask.name())),
-            status if status.is_redirection() => Tried::Failed(moved.map_or_else(|| SourceError::Missing(ask.name()), SourceError::Moved)),
+            StatusCode::UNAUTHORIZED => AttemptResult::Failed(SourceError::Unauthorized),
+            StatusCode::NOT_FOUND => AttemptResult::Failed(SourceError::NotFound(source_request.describe())),
+            status if status.is_redirection() => {
+                AttemptResult::Failed(new_base.map_or_else(|| SourceError::NotFound(source_request.describe()), SourceError::Moved))
+            }
             // COMPAT: the original answers every failure with 400, also internal ones.
-            _ => Tried::Again(status.as_u16(), said(&body)),
+            _ => AttemptResult::Retry(status.as_u16(), error_text(&body)),
         }
     }
 
     /// Returns the new address of the server, if a redirect leads to the same route there. `None`:
     /// it leads to something else, such as a sign-in page.
-    fn moved(&self, ask: &Ask, answer: &Response) -> Option<String> {
-        let to = ask.url.join(answer.headers().get(LOCATION)?.to_str().ok()?).ok()?;
-        let route = ask.url.path().strip_prefix(self.base.path().trim_end_matches('/'))?;
-        without_secrets(to.as_str()).strip_suffix(route).map(str::to_owned)
+    fn redirect_base(&self, request: &SourceRequest, response: &Response) -> Option<String> {
+        let location = request.url.join(response.headers().get(LOCATION)?.to_str().ok()?).ok()?;
+        let route = request.url.path().strip_prefix(self.base.path().trim_end_matches('/'))?;
+        redact_url(location.as_str()).strip_suffix(route).map(str::to_owned)
     }
 
-    /// Reads the next part of a list that is sorted newest first. `None`: the list has ended. `place`: end of the previous part.
-    pub(super) async fn next<T: Listed + DeserializeOwned + Send + 'static>(
+    /// Reads the next page of a list that is sorted newest first. `None`: the list has ended. `position`: end of the previous page.
+    pub(super) async fn next_page<T: ListEntry + DeserializeOwned + Send + 'static>(
         &self,
         path: &[&str],
-        place: &mut ListPosition,
+        position: &mut ListPosition,
     ) -> Result<Option<Vec<T>>, SourceError> {
         loop {
-            if place.ended {
+            if position.is_exhausted {
                 return Ok(None);
             }
-            let (limit, from) = (IMPORT_PAGE.to_string(), place.from().to_string());
-            let page: ListPage<T> = self.get(path, &[("limit", &limit), ("offset_created_at", &from)]).await?;
-            if let Some(entries) = place.follow(page) {
+            let (limit, offset) = (IMPORT_PAGE_SIZE.to_string(), position.next_offset().to_string());
+            let page: ListPage<T> = self.get(path, &[("limit", &limit), ("offset_created_at", &offset)]).await?;
+            if let Some(entries) = position.advance(page) {
                 return Ok(Some(entries));
             }
-            if place.repeats {
-                return Err(SourceError::Repeats(self.request(Method::GET, path, &[]).name()));
+            if position.is_stuck {
+                return Err(SourceError::RepeatedPage(self.build_request(Method::GET, path, &[]).describe()));
             }
         }
     }
@@ -274,72 +292,72 @@ pub(super) struct ListPosition {
     /// Time of the last entry; 0: nothing was read. Unit: ns since 1970.
     pub(super) created_at: i64,
     /// Entries with the time `created_at` that were read.
-    edge: Vec<(String, u64)>,
+    boundary_keys: Vec<(String, u64)>,
     /// All entries with the time `created_at` were read.
-    passes: bool,
-    /// The next part was requested, but had nothing new.
-    repeats: bool,
-    ended: bool,
+    is_boundary_done: bool,
+    /// The next page was requested, but had nothing new.
+    is_stuck: bool,
+    is_exhausted: bool,
 }
 
 impl ListPosition {
     /// Position after all entries with this time.
-    pub(super) fn behind(created_at: i64) -> Self {
-        Self { created_at, passes: true, ..Self::default() }
+    pub(super) fn after(created_at: i64) -> Self {
+        Self { created_at, is_boundary_done: true, ..Self::default() }
     }
 
-    /// Value for `offset_created_at`: the next part has only entries older than this; 0 for the first part. Entries with equal times may be split
-    /// over two parts, so the time of the last entry is included once more.
-    fn from(&self) -> i64 {
-        if self.created_at == 0 { 0 } else { self.created_at + i64::from(!self.passes) }
+    /// Value for `offset_created_at`: the next page has only entries older than this; 0 for the first page. Entries with equal times may be split
+    /// over two pages, so the time of the last entry is included once more.
+    fn next_offset(&self) -> i64 {
+        if self.created_at == 0 { 0 } else { self.created_at + i64::from(!self.is_boundary_done) }
     }
 
-    /// Returns the new entries in a part of the list. `None`: there are none, so another part has to be requested.
-    fn follow<T: Listed>(&mut self, page: ListPage<T>) -> Option<Vec<T>> {
-        let owned = |entry: &T| (entry.name().0.to_owned(), entry.name().1);
-        let before = self.created_at;
-        let from = self.from();
-        let all = page.data.len();
+    /// Returns the new entries in a page of the list. `None`: there are none, so another page has to be requested.
+    fn advance<T: ListEntry>(&mut self, page: ListPage<T>) -> Option<Vec<T>> {
+        let owned_key = |entry: &T| (entry.name().0.to_owned(), entry.name().1);
+        let previous_time = self.created_at;
+        let offset = self.next_offset();
+        let page_len = page.data.len();
         let mut entries = page.data;
         // An empty list may have one entry with only zeros.
         entries.retain(|entry| {
-            let was_there = entry.created_at() == before && self.edge.contains(&owned(entry));
-            let is_asked = from == 0 || entry.created_at() < from;
-            is_asked && !was_there && !entry.name().0.is_empty()
+            let is_duplicate = entry.created_at() == previous_time && self.boundary_keys.contains(&owned_key(entry));
+            let is_in_range = offset == 0 || entry.created_at() < offset;
+            is_in_range && !is_duplicate && !entry.name().0.is_empty()
         });
-        self.ended = page.more == 0 || all == 0;
-        let Some(last) = entries.last().map(Listed::created_at) else {
-            self.repeats = std::mem::replace(&mut self.passes, true) && !self.ended;
+        self.is_exhausted = page.more == 0 || page_len == 0;
+        let Some(last_time) = entries.last().map(ListEntry::created_at) else {
+            self.is_stuck = std::mem::replace(&mut self.is_boundary_done, true) && !self.is_exhausted;
             return None;
         };
-        if last <= 0 {
-            self.ended = true;
+        if last_time <= 0 {
+            self.is_exhausted = true;
         }
-        if last != before {
-            self.edge.clear();
+        if last_time != previous_time {
+            self.boundary_keys.clear();
         }
-        self.edge.extend(entries.iter().filter(|entry| entry.created_at() == last).map(owned));
-        (self.created_at, self.passes) = (last, false);
+        self.boundary_keys.extend(entries.iter().filter(|entry| entry.created_at() == last_time).map(owned_key));
+        (self.created_at, self.is_boundary_done) = (last_time, false);
         Some(entries)
     }
 }
 
-/// Parses an answer. A large one is parsed in a blocking task, so that it does not delay other work of this process.
-async fn read<T: DeserializeOwned + Send + 'static>(bytes: Vec<u8>) -> Result<T, serde_json::Error> {
-    if bytes.len() <= BODY_BYTES_BESIDE {
+/// Parses a response. A large one is parsed in a blocking task, so that it does not delay other work of this process.
+async fn parse_json<T: DeserializeOwned + Send + 'static>(bytes: Vec<u8>) -> Result<T, serde_json::Error> {
+    if bytes.len() <= INLINE_BODY_BYTES_MAX {
         return serde_json::from_slice(&bytes);
     }
-    let read = tokio::task::spawn_blocking(move || serde_json::from_slice(&bytes));
-    read.await.unwrap_or_else(|err| Err(serde::de::Error::custom(err)))
+    let task = tokio::task::spawn_blocking(move || serde_json::from_slice(&bytes));
+    task.await.unwrap_or_else(|err| Err(serde::de::Error::custom(err)))
 }
 
 /// Text of the last cause, which is the most precise: "Connection refused".
-fn cause(err: &reqwest::Error) -> String {
+fn root_cause(err: &reqwest::Error) -> String {
     std::iter::successors(Some(err as &dyn std::error::Error), |err| err.source()).last().map(ToString::to_string).unwrap_or_default()
 }
 
-/// Error text of an answer.
-fn said(body: &[u8]) -> String {
+/// Error text of a response.
+fn error_text(body: &[u8]) -> String {
     let msg = serde_json::from_slice::<Value>(body).ok().and_then(|body| body.get("msg")?.as_str().map(str::to_owned));
     msg.unwrap_or_else(|| String::from_utf8_lossy(body).chars().take(200).collect())
 }
@@ -352,9 +370,9 @@ mod tests {
     use axum::http::Uri;
     use axum::response::Redirect;
     use tokio::net::TcpListener;
-    use wk_testkit::original::Original;
+    use wk_testkit::original::FakeOriginal;
 
-    use super::super::answers::User;
+    use super::super::responses::User;
     use super::*;
 
     fn page(entries: &[(&str, i64)], more: u8) -> ListPage<User> {
@@ -366,66 +384,69 @@ mod tests {
     }
 
     #[test]
-    fn entries_of_one_moment_are_read_on_both_sides_of_a_border() {
-        let mut place = ListPosition::default();
-        assert_eq!(uids(place.follow(page(&[("a", 9), ("b", 7)], 1))), ["a", "b"]);
-        assert_eq!((place.created_at, place.passes), (7, false));
-        assert_eq!(uids(place.follow(page(&[("b", 7), ("c", 7)], 1))), ["c"]);
-        assert!(place.follow(page(&[("b", 7), ("c", 7)], 1)).is_none() && place.passes && !place.ended, "the next request skips that time");
-        assert_eq!(uids(place.follow(page(&[("d", 5)], 0))), ["d"]);
-        assert!(place.ended);
+    fn equal_timestamps_across_a_page_boundary_are_read_once() {
+        let mut position = ListPosition::default();
+        assert_eq!(uids(position.advance(page(&[("a", 9), ("b", 7)], 1))), ["a", "b"]);
+        assert_eq!((position.created_at, position.is_boundary_done), (7, false));
+        assert_eq!(uids(position.advance(page(&[("b", 7), ("c", 7)], 1))), ["c"]);
+        assert!(
+            position.advance(page(&[("b", 7), ("c", 7)], 1)).is_none() && position.is_boundary_done && !position.is_exhausted,
+            "the next request skips that time"
+        );
+        assert_eq!(uids(position.advance(page(&[("d", 5)], 0))), ["d"]);
+        assert!(position.is_exhausted);
     }
 
     #[tokio::test]
-    async fn a_server_that_repeats_a_part_for_ever_is_named() {
+    async fn endlessly_repeated_page_is_an_error() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let base = super::super::address::read(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
-        let same = || ready(r#"{"data":[{"uid":"a","created_at":9},{"uid":"b","created_at":7}],"more":1}"#);
-        tokio::spawn(async move { axum::serve(listener, Router::new().fallback(same)).await });
+        let base = super::super::address::parse(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
+        let fixed_page = || ready(r#"{"data":[{"uid":"a","created_at":9},{"uid":"b","created_at":7}],"more":1}"#);
+        tokio::spawn(async move { axum::serve(listener, Router::new().fallback(fixed_page)).await });
         let source = Source::new(base, Secret::new(""), 1, Progress::default()).unwrap();
-        let mut place = ListPosition::default();
-        assert_eq!(uids(source.next::<User>(&["cluster", "users"], &mut place).await.unwrap()), ["a", "b"]);
-        let repeats = source.next::<User>(&["cluster", "users"], &mut place).await.unwrap_err();
-        assert!(repeats.to_string().starts_with("the old server repeats a part of GET /cluster/users"), "{repeats}");
+        let mut position = ListPosition::default();
+        assert_eq!(uids(source.next_page::<User>(&["cluster", "users"], &mut position).await.unwrap()), ["a", "b"]);
+        let err = source.next_page::<User>(&["cluster", "users"], &mut position).await.unwrap_err();
+        assert!(err.to_string().starts_with("the old server repeats a part of GET /cluster/users"), "{err}");
     }
 
     #[test]
-    fn a_list_without_entries_ends() {
-        for nothing in [page(&[], 1), page(&[("", 0)], 0)] {
-            let mut place = ListPosition::default();
-            assert!(place.follow(nothing).is_none() && place.ended);
+    fn empty_list_ends_paging() {
+        for empty in [page(&[], 1), page(&[("", 0)], 0)] {
+            let mut position = ListPosition::default();
+            assert!(position.advance(empty).is_none() && position.is_exhausted);
         }
     }
 
     #[tokio::test]
-    async fn a_redirect_is_told_and_not_followed() {
+    async fn redirect_is_reported_and_not_followed() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let base = super::super::address::read(&format!("http://{}/im", listener.local_addr().unwrap())).unwrap();
-        let elsewhere = |uri: Uri| {
-            let to = if uri.path() == "/im/varz" { "/login".to_owned() } else { format!("https://127.0.0.1:1{}", uri.path()) };
-            ready(Redirect::permanent(&to))
+        let base = super::super::address::parse(&format!("http://{}/im", listener.local_addr().unwrap())).unwrap();
+        let redirect = |uri: Uri| {
+            let location = if uri.path() == "/im/varz" { "/login".to_owned() } else { format!("https://127.0.0.1:1{}", uri.path()) };
+            ready(Redirect::permanent(&location))
         };
-        tokio::spawn(async move { axum::serve(listener, Router::new().fallback(elsewhere)).await });
+        tokio::spawn(async move { axum::serve(listener, Router::new().fallback(redirect)).await });
         let source = Source::new(base, Secret::new("secret"), 1, Progress::default()).unwrap();
-        let moved = source.get::<Value>(&["cluster", "nodes"], &[]).await.unwrap_err();
-        assert_eq!(moved.to_string(), "the old server has moved: wkctl import https://127.0.0.1:1/im");
+        let err = source.get::<Value>(&["cluster", "nodes"], &[]).await.unwrap_err();
+        assert_eq!(err.to_string(), "the old server has moved: wkctl import https://127.0.0.1:1/im");
         let other = source.get::<Value>(&["varz"], &[]).await.unwrap_err();
         assert_eq!(other.to_string(), "the old server does not know GET /im/varz");
     }
 
     #[tokio::test]
-    async fn all_parts_of_a_list_come_though_requests_fail() {
-        let old = Original::start("").await.unwrap();
-        old.fail_each(2);
-        let url = super::super::address::read(&old.address()).unwrap();
+    async fn paging_completes_despite_failed_requests() {
+        let original = FakeOriginal::start("").await.unwrap();
+        original.fail_every(2);
+        let url = super::super::address::parse(&original.url()).unwrap();
         let source = Source::new(url, Secret::new(""), 4, Progress::default()).unwrap();
-        let (mut place, mut found) = (ListPosition::default(), Vec::new());
-        while let Some(users) = source.next::<User>(&["cluster", "users"], &mut place).await.unwrap() {
+        let (mut position, mut found) = (ListPosition::default(), Vec::new());
+        while let Some(users) = source.next_page::<User>(&["cluster", "users"], &mut position).await.unwrap() {
             found.extend(users.into_iter().map(|user| user.uid));
         }
-        let there: Vec<String> =
-            old.data()["users"].as_array().unwrap().iter().map(|user| user["uid"].as_str().unwrap().to_owned()).collect();
-        assert_eq!(found, there);
-        assert!(source.ahead_ms().abs() < 5_000);
+        let expected: Vec<String> =
+            original.data()["users"].as_array().unwrap().iter().map(|user| user["uid"].as_str().unwrap().to_owned()).collect();
+        assert_eq!(found, expected);
+        assert!(source.clock_skew_ms().abs() < 5_000);
     }
 }

@@ -11,54 +11,59 @@ use wk_proto::cluster::v1::command::Change;
 use wk_types::channel::{base_id, person_parts};
 use wk_types::{ChannelType, SYSTEM_UID};
 
-use super::answers::{ListPage, Log, Message, Synced};
-use super::messages::Both;
-use super::ours::{Head, OursError, after};
-use super::people::internal;
-use super::progress::What;
-use super::record;
-use super::run::{Ending, Run, each};
-use crate::limits::{IMPORT_BATCH_BYTES, IMPORT_BATCH_MESSAGES, IMPORT_MESSAGES_BYTES_MAX, IMPORT_PAGE};
+use super::convert;
+use super::messages::LogPair;
+use super::progress::Category;
+use super::responses::{ChannelLog, ListPage, Message, MessageSyncResponse};
+use super::run::{ImportError, ImportRun, try_for_each};
+use super::target::{LogHead, TargetError, request_after};
+use super::users::to_internal_id;
+use crate::limits::{IMPORT_BATCH_BYTES, IMPORT_BATCH_MESSAGES, IMPORT_MESSAGES_BYTES_MAX, IMPORT_PAGE_SIZE};
 
-const STREAMS: &str = "stream contents that are larger than this server accepts (1 MiB)";
-/// If a log has changed during the import, it is read again after this pause.
-const AGAIN: Duration = Duration::from_millis(100);
+const STREAM_TOO_LARGE: &str = "stream contents that are larger than this server accepts (1 MiB)";
+/// If a log has changed during the import, it is read again after this delay.
+const CONFLICT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-impl Run {
+impl ImportRun {
     /// Reads messages of an old log from this sequence on, in ascending order.
-    pub(super) async fn old_messages(&self, old: &Log, from: u64, limit: usize) -> Result<Vec<Message>, Ending> {
-        let pair = person_parts(&old.channel_id).filter(|_| old.channel_type == ChannelType::PERSON.0);
-        let are_commands = base_id(&old.channel_id) != old.channel_id;
-        let mut messages = if pair.is_some() && are_commands {
-            self.commands(old, from, limit).await?
+    pub(super) async fn fetch_messages(&self, source_log: &ChannelLog, from_seq: u64, limit: usize) -> Result<Vec<Message>, ImportError> {
+        let users = person_parts(&source_log.channel_id).filter(|_| source_log.channel_type == ChannelType::PERSON.0);
+        let is_command_log = base_id(&source_log.channel_id) != source_log.channel_id;
+        let mut messages = if users.is_some() && is_command_log {
+            self.fetch_person_commands(source_log, from_seq, limit).await?
         } else {
             // COMPAT: the original sorts the two users of a pair by checksum. If the checksums are equal, the user in `channel_id` comes first.
             // For other channels, `login_uid` has no effect, but must be set.
-            let (channel_id, login_uid) = pair.unwrap_or((&*old.channel_id, "import"));
+            let (channel_id, login_uid) = users.unwrap_or((&*source_log.channel_id, "import"));
             let body = json!({
-                "login_uid": login_uid, "channel_id": channel_id, "channel_type": old.channel_type, "start_message_seq": from,
+                "login_uid": login_uid, "channel_id": channel_id, "channel_type": source_log.channel_type, "start_message_seq": from_seq,
                 "end_message_seq": 0, "limit": limit, "pull_mode": 1, "event_summary_mode": "full",
             });
-            self.source.post::<Synced>(&["channel", "messagesync"], &body, IMPORT_MESSAGES_BYTES_MAX).await?.messages
+            self.source.post::<MessageSyncResponse>(&["channel", "messagesync"], &body, IMPORT_MESSAGES_BYTES_MAX).await?.messages
         };
-        messages.retain(|message| message.message_seq >= from);
+        messages.retain(|message| message.message_seq >= from_seq);
         messages.sort_unstable_by_key(|message| message.message_seq);
         messages.dedup_by_key(|message| message.message_seq);
-        if let Some(first) = messages.first_mut().filter(|_| are_commands) {
+        if let Some(first) = messages.first_mut().filter(|_| is_command_log) {
             // The first message lacks its flags.
             first.header.sync_once = 1;
         }
         Ok(messages)
     }
 
-    /// Reads the command messages of a one-to-one chat. `/channel/messagesync`, which [`Run::old_messages`] uses, cannot address this log because it
+    /// Reads the command messages of a one-to-one chat. `/channel/messagesync`, which [`ImportRun::fetch_messages`] uses, cannot address this log because it
     /// sorts the two uids. The route used here returns no flags.
-    async fn commands(&self, old: &Log, from: u64, limit: usize) -> Result<Vec<Message>, Ending> {
-        let limit = limit.min(IMPORT_PAGE).to_string();
-        let from = (from - 1).to_string();
-        let kind = old.channel_type.to_string();
-        let query =
-            [("channel_id", &*old.channel_id), ("channel_type", &*kind), ("pre", "1"), ("offset_message_seq", &*from), ("limit", &*limit)];
+    async fn fetch_person_commands(&self, source_log: &ChannelLog, from_seq: u64, limit: usize) -> Result<Vec<Message>, ImportError> {
+        let limit = limit.min(IMPORT_PAGE_SIZE).to_string();
+        let from_seq = (from_seq - 1).to_string();
+        let kind = source_log.channel_type.to_string();
+        let query = [
+            ("channel_id", &*source_log.channel_id),
+            ("channel_type", &*kind),
+            ("pre", "1"),
+            ("offset_message_seq", &*from_seq),
+            ("limit", &*limit),
+        ];
         let mut messages = self.source.get::<ListPage<Message>>(&["cluster", "messages"], &query).await?.data;
         messages.iter_mut().for_each(|message| message.header.sync_once = 1);
         Ok(messages)
@@ -66,71 +71,81 @@ impl Run {
 
     /// Stores messages after `head`. Returns the new end of the log, and whether all messages were handled (false if another process has written to
     /// the log). If `is_last` is set, the log is then opened for writing, unless the operator has asked to keep channels closed.
-    pub(super) async fn take(&self, log: &Both, mut head: Head, messages: &[Message], is_last: bool) -> Result<(Head, bool), Ending> {
-        self.streams(&log.old, messages).await?;
+    pub(super) async fn store_messages(
+        &self,
+        log: &LogPair,
+        mut head: LogHead,
+        messages: &[Message],
+        is_last: bool,
+    ) -> Result<(LogHead, bool), ImportError> {
+        self.store_streams(&log.source_log, messages).await?;
         let mut rest = messages;
         while !rest.is_empty() {
             let mut records = BytesMut::new();
-            let mut next = head;
+            let mut next_head = head;
             let mut count = 0;
             let mut stored = 0;
             for message in rest.iter().take(IMPORT_BATCH_MESSAGES) {
-                let before = records.len();
-                match record::put(&mut records, message) {
-                    Ok(()) if records.len() > IMPORT_BATCH_BYTES && before > 0 => {
-                        records.truncate(before);
+                let len_before = records.len();
+                match convert::append_record(&mut records, message) {
+                    Ok(()) if records.len() > IMPORT_BATCH_BYTES && len_before > 0 => {
+                        records.truncate(len_before);
                         break;
                     }
                     Ok(()) => {
-                        next = Head { seq: message.message_seq, id: message.message_id, claimed: true };
+                        next_head = LogHead { seq: message.message_seq, message_id: message.message_id, is_closed: true };
                         stored += 1;
                     }
-                    Err(unfit) => self.progress.left(unfit.text(), &format!("{} {}", log.old.channel_id, message.message_seq)),
+                    Err(reason) => self.progress.skipped(reason.text(), &format!("{} {}", log.source_log.channel_id, message.message_seq)),
                 }
                 count += 1;
             }
             rest = rest.get(count..).unwrap_or_default();
-            self.progress.done(count);
+            self.progress.add_done(count);
             if records.is_empty() {
                 continue;
             }
-            let more = self.hold || !is_last || !rest.is_empty();
-            let request = pb::ImportRequest { records: records.freeze(), more, ..after(&log.channel, head) };
-            if !self.ours.import(request).await?.done {
+            let keep_closed = self.hold || !is_last || !rest.is_empty();
+            let request = pb::ImportRequest { records: records.freeze(), more: keep_closed, ..request_after(&log.channel, head) };
+            if !self.target.import(request).await?.done {
                 // The previous process was still writing to this log.
-                sleep(AGAIN).await;
-                return Ok((self.ours.logs(vec![log.channel.clone()]).await?.pop().unwrap_or_default(), false));
+                sleep(CONFLICT_RETRY_DELAY).await;
+                return Ok((self.target.log_heads(vec![log.channel.clone()]).await?.pop().unwrap_or_default(), false));
             }
-            self.progress.taken(What::Messages, stored, 0);
+            self.progress.add_imported(Category::Messages, stored, 0);
             {
-                let mut saved = self.saved.lock();
-                saved.missing = saved.missing.saturating_sub(u64::try_from(stored).unwrap_or(0));
+                let mut checkpoint = self.checkpoint.lock();
+                checkpoint.missing_messages = checkpoint.missing_messages.saturating_sub(u64::try_from(stored).unwrap_or(0));
             }
-            head = Head { claimed: more, ..next };
+            head = LogHead { is_closed: keep_closed, ..next_head };
         }
         Ok((head, true))
     }
 
     /// Stores the state of the streams among `messages`. Call this before the messages are stored.
-    pub(super) async fn streams(&self, old: &Log, messages: &[Message]) -> Result<(), Ending> {
+    pub(super) async fn store_streams(&self, source_log: &ChannelLog, messages: &[Message]) -> Result<(), ImportError> {
         let is_stream = |message: &&Message| message.setting & SETTING_STREAM != 0 && !message.client_msg_no.is_empty();
         let streams: Vec<&Message> = messages.iter().filter(is_stream).collect();
-        let Some(id) = internal(&old.channel_id, old.channel_type).filter(|_| !streams.is_empty()) else { return Ok(()) };
-        let channel = pb::ChannelRef { id: base_id(&id).to_owned(), r#type: old.channel_type.into() };
-        let of = |message: &&Message| pb::EventsOf { channel: Some(channel.clone()), client_msg_no: message.client_msg_no.clone() };
-        let stored = self.ours.events(streams.iter().map(of).collect()).await?;
+        let Some(id) = to_internal_id(&source_log.channel_id, source_log.channel_type).filter(|_| !streams.is_empty()) else {
+            return Ok(());
+        };
+        let channel = pb::ChannelRef { id: base_id(&id).to_owned(), r#type: source_log.channel_type.into() };
+        let stream_ref = |message: &&Message| pb::EventsOf { channel: Some(channel.clone()), client_msg_no: message.client_msg_no.clone() };
+        let stored = self.target.read_events(streams.iter().map(stream_ref).collect()).await?;
         for (message, stored) in streams.into_iter().zip(stored) {
-            let Some(change) = record::events(message, &channel, stored.revision) else { continue };
-            let (is_over, is_same) =
-                change.events.as_ref().map_or((true, true), |new| (new.are_over(), new.keys.iter().all(|key| stored.keys.contains(key))));
-            if !is_over {
-                self.saved.lock().open.push((old.channel_id.clone(), old.channel_type, message.message_seq));
+            let Some(change) = convert::events_change(message, &channel, stored.revision) else { continue };
+            let (has_ended, is_unchanged) = change
+                .events
+                .as_ref()
+                .map_or((true, true), |new| (new.all_keys_terminal(), new.keys.iter().all(|key| stored.keys.contains(key))));
+            if !has_ended {
+                self.checkpoint.lock().open_streams.push((source_log.channel_id.clone(), source_log.channel_type, message.message_seq));
             }
-            if is_same {
+            if is_unchanged {
                 continue;
             }
             let mut commands = vec![pb::Command { routing_id: channel.id.clone(), change: Some(Change::Events(change)) }];
-            if !is_over {
+            if !has_ended {
                 // Later events of the stream contain neither the sender nor the message id. They look both up in this row.
                 let from_uid = if message.from_uid.is_empty() { SYSTEM_UID } else { &message.from_uid };
                 let row = pb::StreamRow {
@@ -139,11 +154,13 @@ impl Run {
                     message_id: message.message_id,
                     deleted: false,
                 };
-                commands.push(row.put(&message.client_msg_no));
+                commands.push(row.put_command(&message.client_msg_no));
             }
-            match self.ours.write(&commands).await {
-                Ok(()) => self.progress.taken(What::Streams, 1, 0),
-                Err(OursError::Refused(_)) => self.progress.left(STREAMS, &format!("{} {}", old.channel_id, message.message_seq)),
+            match self.target.write(&commands).await {
+                Ok(()) => self.progress.add_imported(Category::Streams, 1, 0),
+                Err(TargetError::Refused(_)) => {
+                    self.progress.skipped(STREAM_TOO_LARGE, &format!("{} {}", source_log.channel_id, message.message_seq))
+                }
                 Err(err) => return Err(err.into()),
             }
         }
@@ -151,12 +168,12 @@ impl Run {
     }
 
     /// Re-imports the streams that had not ended when their messages were imported. They may have grown without a new message.
-    pub(super) async fn open_streams(&self) -> Result<(), Ending> {
-        let open = std::mem::take(&mut self.saved.lock().open);
-        each(open, self.at_once, |(channel_id, channel_type, seq)| async move {
-            let old = Log { channel_id, channel_type, ..Log::default() };
-            let messages = self.old_messages(&old, seq, 1).await?;
-            self.streams(&old, &messages).await
+    pub(super) async fn refresh_open_streams(&self) -> Result<(), ImportError> {
+        let pending = std::mem::take(&mut self.checkpoint.lock().open_streams);
+        try_for_each(pending, self.concurrency, |(channel_id, channel_type, seq)| async move {
+            let source_log = ChannelLog { channel_id, channel_type, ..ChannelLog::default() };
+            let messages = self.fetch_messages(&source_log, seq, 1).await?;
+            self.store_streams(&source_log, &messages).await
         })
         .await
     }

@@ -1,25 +1,25 @@
 //! Alerts for operators (`docs/operate.md`): one message when a problem begins, and one when it ends.
 //!
-//! - [`mod@found`] lists the current problems.
-//! - [`board`] records which receivers were notified of each problem. This record is called the *board*.
+//! - [`mod@problems`] lists the current problems.
+//! - [`tracker`] records which receivers were notified of each problem.
 //! - [`message`] builds the text of an alert.
 //! - [`send`] sends it to one receiver. The other three modules do no I/O.
 //!
-//! Receivers are independent: one that does not answer does not delay the others, and it later gets the alerts that are still relevant. The board is
+//! Receivers are independent: one that does not answer does not delay the others, and it later gets the alerts that are still relevant. The tracker's state is
 //! saved after each message, so a message is repeated only if this process dies between sending and saving.
 //!
-//! In a cluster, only the serving node sends alerts. The board is copied to every node, so the next serving node continues from it. A node that has
+//! In a cluster, only the serving node sends alerts. That state is replicated to every node, so the next serving node continues from it. A node that has
 //! lost contact with the others sends its own alert ([`source`]).
 //!
 //! Failures of this process itself are not reported here. The rules for Prometheus cover them.
 
-mod board;
-mod found;
 mod message;
+mod problems;
 mod send;
 mod service;
 mod source;
 mod texts;
+mod tracker;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -30,17 +30,17 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use wk_business::config::Config;
-use wk_business::saved;
+use wk_business::state_file;
 use wk_business::text::unix_ms;
 use wk_config::{AlertReceiver, Language};
 use wk_telemetry::IntCounter;
 
 use super::pages::lang::Lang;
-use crate::limits::{ALERT_PAUSES, PAST_EVERY};
-use board::Board;
+use crate::limits::{ALERT_BACKOFF, HISTORY_INTERVAL};
 use message::Sender;
-use source::Look;
+use source::CheckResult;
 pub use source::Source;
+use tracker::ProblemTracker;
 
 /// Sends alerts to the configured receivers. Clones share the state.
 #[derive(Debug, Clone)]
@@ -50,45 +50,45 @@ pub struct Alerts(Arc<Inner>);
 struct Inner {
     receivers: Vec<Receiver>,
     /// Problems shorter than this are not reported.
-    after: Duration,
+    min_duration: Duration,
     sender: Sender,
-    /// File of the board.
-    file: PathBuf,
-    board: Mutex<Board>,
+    /// File with the state of the tracker.
+    state_file: PathBuf,
+    tracker: Mutex<ProblemTracker>,
     /// Held while the file is written.
-    writing: tokio::sync::Mutex<()>,
+    write_lock: tokio::sync::Mutex<()>,
     /// Changes after each check of the node.
-    looks: watch::Sender<()>,
+    checks: watch::Sender<()>,
 }
 
 #[derive(Debug)]
 struct Receiver {
     settings: AlertReceiver,
-    state: Mutex<State>,
+    state: Mutex<DeliveryState>,
 }
 
 /// Delivery state since the start of this process.
 #[derive(Debug, Clone, Default)]
-struct State {
+struct DeliveryState {
     /// Time of the last message that the receiver accepted. 0: none yet. Unit: ms since 1970.
-    told_ms: i64,
+    delivered_ms: i64,
     /// Error of the last message, or the addresses that did not get it. Empty: no error.
     error: String,
 }
 
 impl Alerts {
-    /// Opens the alerts of a serving node. Their board is stored in the data folder, and copied to the other nodes.
-    pub fn new(config: &Config, data: &Path) -> Self {
-        Self::with_board(config, data.join("api").join("alerts"))
+    /// Opens the alerts of a serving node. Their state is stored in the data folder, and replicated to the other nodes.
+    pub fn new(config: &Config, data_dir: &Path) -> Self {
+        Self::with_state_file(config, data_dir.join("api").join("alerts"))
     }
 
-    /// Opens the alerts of a node that has lost contact with the other nodes. The file name of their board begins with a dot, so that it is not
-    /// copied to other nodes.
-    pub fn when_lost(config: &Config, data: &Path) -> Self {
-        Self::with_board(config, data.join("api").join(".alerts"))
+    /// Opens the alerts of a node that has lost contact with the other nodes. The file name of their state begins with a dot, so that it is not
+    /// replicated to other nodes.
+    pub fn for_isolated_node(config: &Config, data_dir: &Path) -> Self {
+        Self::with_state_file(config, data_dir.join("api").join(".alerts"))
     }
 
-    fn with_board(config: &Config, file: PathBuf) -> Self {
+    fn with_state_file(config: &Config, state_file: PathBuf) -> Self {
         let settings = &config.alerts;
         let t = match settings.language {
             Language::English => Lang::English,
@@ -97,71 +97,72 @@ impl Alerts {
         let receiver = |settings: &AlertReceiver| Receiver { settings: settings.clone(), state: Mutex::default() };
         Self(Arc::new(Inner {
             receivers: settings.receivers.iter().map(receiver).collect(),
-            after: settings.after,
+            min_duration: settings.after,
             sender: Sender::new(t, config),
-            file,
-            board: Mutex::default(),
-            writing: tokio::sync::Mutex::default(),
-            looks: watch::Sender::default(),
+            state_file,
+            tracker: Mutex::default(),
+            write_lock: tokio::sync::Mutex::default(),
+            checks: watch::Sender::default(),
         }))
     }
 
     /// Returns whether any receiver is configured.
-    pub fn is_on(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         !self.0.receivers.is_empty()
     }
 
-    /// Sends alerts for ever, beginning with the board of the last process. Cancel-safe: an alert that is not yet saved as sent is sent again.
+    /// Sends alerts for ever, beginning with the state of the last process. Cancel-safe: an alert that is not yet saved as sent is sent again.
     /// `failures` counts failed messages.
     pub async fn run(self, source: Source, failures: IntCounter) {
-        let (parts, file) = (&*self.0, self.0.file.clone());
-        let read = tokio::task::spawn_blocking(move || saved::read::<Board>(&file)).await;
-        let mut board = read.ok().flatten().unwrap_or_default();
-        board.go_on(unix_ms(), parts.sender.node(), parts.receivers.iter().map(|receiver| receiver.settings.name.clone()).collect());
-        *parts.board.lock() = board;
-        join(parts.watch(&source), join_all(parts.receivers.iter().map(|receiver| parts.tell(receiver, &failures)))).await;
+        let (inner, state_file) = (&*self.0, self.0.state_file.clone());
+        let loaded = tokio::task::spawn_blocking(move || state_file::read::<ProblemTracker>(&state_file)).await;
+        let mut tracker = loaded.ok().flatten().unwrap_or_default();
+        tracker.resume(unix_ms(), inner.sender.node(), inner.receivers.iter().map(|receiver| receiver.settings.name.clone()).collect());
+        *inner.tracker.lock() = tracker;
+        join(inner.watch_problems(&source), join_all(inner.receivers.iter().map(|receiver| inner.notify_receiver(receiver, &failures))))
+            .await;
     }
 }
 
 impl Inner {
-    async fn watch(&self, source: &Source) {
-        let mut tick = interval(self.after.min(PAST_EVERY));
+    async fn watch_problems(&self, source: &Source) {
+        let mut tick = interval(self.min_duration.min(HISTORY_INTERVAL));
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tick.tick().await;
-            let Some(Look { found, whole }) = source.look(self.sender.t).await else { continue };
-            let changed = self.board.lock().look(unix_ms(), found, whole, self.after_ms());
+            let Some(CheckResult { problems, is_complete }) = source.check(self.sender.t).await else { continue };
+            let changed = self.tracker.lock().update(unix_ms(), problems, is_complete, self.min_duration_ms());
             if changed {
-                self.write().await;
+                self.save().await;
             }
-            self.looks.send_replace(());
+            self.checks.send_replace(());
         }
     }
 
-    async fn tell(&self, receiver: &Receiver, failures: &IntCounter) {
+    async fn notify_receiver(&self, receiver: &Receiver, failures: &IntCounter) {
         let name = &receiver.settings.name;
-        let mut looks = self.looks.subscribe();
-        let mut pause = ALERT_PAUSES.0;
-        while looks.changed().await.is_ok() {
-            let news = self.board.lock().news(name, self.after_ms());
-            let Some(news) = news else { continue };
-            match self.send(receiver, &message::message(&self.sender, &news)).await {
+        let mut checks = self.checks.subscribe();
+        let mut backoff = ALERT_BACKOFF.0;
+        while checks.changed().await.is_ok() {
+            let pending = self.tracker.lock().pending_for(name, self.min_duration_ms());
+            let Some(pending) = pending else { continue };
+            match self.send(receiver, &message::build_alert(&self.sender, &pending)).await {
                 Ok(missed) => {
                     if !missed.is_empty() {
                         tracing::warn!(receiver = name, missed, "an alert did not reach all addresses");
                     }
-                    tracing::info!(receiver = name, began = news.began.len(), ended = news.ended.len(), "sent an alert");
-                    self.board.lock().heard(name, &news);
-                    self.write().await;
-                    pause = ALERT_PAUSES.0;
+                    tracing::info!(receiver = name, began = pending.began.len(), ended = pending.ended.len(), "sent an alert");
+                    self.tracker.lock().mark_notified(name, &pending);
+                    self.save().await;
+                    backoff = ALERT_BACKOFF.0;
                     // Problems that begin during this time go into the same message.
-                    sleep(self.after).await;
+                    sleep(self.min_duration).await;
                 }
                 Err(err) => {
                     failures.inc();
-                    tracing::warn!(receiver = name, err, again_in = ?pause, "could not send an alert");
-                    sleep(pause).await;
-                    pause = (pause * 2).min(ALERT_PAUSES.1);
+                    tracing::warn!(receiver = name, err, again_in = ?backoff, "could not send an alert");
+                    sleep(backoff).await;
+                    backoff = (backoff * 2).min(ALERT_BACKOFF.1);
                 }
             }
         }
@@ -169,26 +170,26 @@ impl Inner {
 
     /// Sends a message once, and saves the result in the receiver's state. Returns the addresses that did not get it.
     async fn send(&self, receiver: &Receiver, message: &message::AlertMessage) -> Result<String, String> {
-        let sent = send::send(&receiver.settings, message).await;
+        let result = send::send(&receiver.settings, message).await;
         let mut state = receiver.state.lock();
-        match &sent {
-            Ok(missed) => *state = State { told_ms: unix_ms(), error: missed.clone() },
+        match &result {
+            Ok(missed) => *state = DeliveryState { delivered_ms: unix_ms(), error: missed.clone() },
             Err(err) => state.error.clone_from(err),
         }
-        sent
+        result
     }
 
-    /// Saves the board for the next process.
-    async fn write(&self) {
-        let _one = self.writing.lock().await;
-        let (board, file) = (self.board.lock().clone(), self.file.clone());
-        let written = tokio::task::spawn_blocking(move || saved::write(&file, &board)).await;
-        if let Ok(Err(err)) = written {
-            tracing::warn!(%err, path = %self.file.display(), "cannot save which alerts were sent: the next api process will repeat them");
+    /// Saves the tracker for the next process.
+    async fn save(&self) {
+        let _guard = self.write_lock.lock().await;
+        let (tracker, state_file) = (self.tracker.lock().clone(), self.state_file.clone());
+        let result = tokio::task::spawn_blocking(move || state_file::write(&state_file, &tracker)).await;
+        if let Ok(Err(err)) = result {
+            tracing::warn!(%err, path = %self.state_file.display(), "cannot save which alerts were sent: the next api process will repeat them");
         }
     }
 
-    fn after_ms(&self) -> i64 {
-        i64::try_from(self.after.as_millis()).unwrap_or(i64::MAX)
+    fn min_duration_ms(&self) -> i64 {
+        i64::try_from(self.min_duration.as_millis()).unwrap_or(i64::MAX)
     }
 }

@@ -4,33 +4,33 @@
 //! A page is a template in `templates/` and a file here that fills it. Parts that change carry `data-live`, and `assets/live.js` polls for their
 //! updates. Without this script, everything works except these updates.
 
+pub mod action_text;
 pub mod assets;
-mod bars;
-pub mod cause;
+mod audit_log;
 pub mod channels;
 pub mod chart;
 pub mod cluster;
 mod commands;
+pub mod context;
 pub mod control;
+mod exit_reasons;
 pub mod extensions;
-mod find;
 pub mod lang;
-mod ledger;
-pub mod lives;
 mod login;
 pub mod messages;
 pub mod names;
-pub mod nodes;
+pub mod node_problems;
 mod operators;
 pub mod overview;
 mod phrases;
 pub mod processes;
-mod reasons;
 mod refusals;
-pub mod sentences;
+mod restrictions;
+pub mod root_cause;
+mod search;
 pub(crate) mod settings;
+pub mod timeline;
 pub mod users;
-pub mod visit;
 
 use std::sync::Arc;
 
@@ -42,27 +42,27 @@ use axum::response::Response;
 use axum::routing::{get, post};
 use axum::{Router, extract::DefaultBodyLimit};
 use wk_backends::endpoints::EndpointService;
-use wk_business::cluster::Sources;
+use wk_business::cluster::Services;
 use wk_business::config::Config;
-use wk_business::conversations::Turns;
+use wk_business::conversations::ReadPermits;
 use wk_business::erasures::Erasures;
 use wk_business::metrics::ApiMetrics;
 use wk_business::node::Node;
 use wk_business::node::monitor::Monitor;
-use wk_business::operators::SignIn;
+use wk_business::operators::Authenticator;
 use wk_business::plugins::PluginHost;
 use wk_rpc::TableWatch;
 use wk_telemetry::Metrics;
 
+use crate::history::History;
 use crate::limits::FORM_BYTES_MAX;
-use crate::past::Past;
+use context::PageContext;
 use control::Control;
-use overview::seen::Seen;
-use visit::Visit;
+use overview::state_cache::StateCache;
 
 /// Content security policy: scripts, styles and images only from this server, and no inline ones. No other site may frame a page or receive its
 /// forms.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; form-action 'self'; \
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; form-action 'self'; \
                       base-uri 'none'; frame-ancestors 'none'";
 
 /// State that all pages share.
@@ -71,19 +71,19 @@ pub struct Pages {
     pub node: Arc<dyn Node>,
     pub monitor: Arc<dyn Monitor>,
     pub config: Arc<Config>,
-    pub table: TableWatch,
+    pub node_table: TableWatch,
     pub metrics: ApiMetrics,
     /// Registry of [`Pages::metrics`].
     pub registry: Metrics,
-    pub turns: Turns,
+    pub permits: ReadPermits,
     pub plugins: PluginHost,
     pub webhooks: EndpointService,
-    pub sign_in: Arc<SignIn>,
-    pub past: Past,
+    pub sign_in: Arc<Authenticator>,
+    pub history: History,
     pub erasures: Erasures,
     pub control: Control,
     /// The last state of the node, shared by all viewers.
-    pub seen: Seen,
+    pub state_cache: StateCache,
 }
 
 impl std::fmt::Debug for Pages {
@@ -93,16 +93,17 @@ impl std::fmt::Debug for Pages {
 }
 
 impl Pages {
-    pub fn sources(&self) -> Sources<'_> {
-        Sources { monitor: &*self.monitor, node: &*self.node, config: &self.config, turns: &self.turns }
+    pub fn sources(&self) -> Services<'_> {
+        Services { monitor: &*self.monitor, node: &*self.node, config: &self.config, permits: &self.permits }
     }
 }
 
-/// Creates the address of a page from names, which may contain any characters: `path(&["users", "a/b"])` is `/web/users/a%2Fb`.
-pub fn path(parts: &[&str]) -> String {
+/// Creates the URL of a page from names, which may contain any characters: `path(&["users", "a/b"])` is `/web/users/a%2Fb`.
+pub fn path(segments: &[&str]) -> String {
     // Only in queries does `+` mean a space.
-    let part = |text: &&str| form_urlencoded::byte_serialize(names::in_address(text).as_bytes()).collect::<String>().replace('+', "%20");
-    format!("/web/{}", parts.iter().map(part).collect::<Vec<_>>().join("/"))
+    let encode =
+        |text: &&str| form_urlencoded::byte_serialize(names::escape_segment(text).as_bytes()).collect::<String>().replace('+', "%20");
+    format!("/web/{}", segments.iter().map(encode).collect::<Vec<_>>().join("/"))
 }
 
 /// Routes of all pages.
@@ -110,32 +111,32 @@ pub fn router(pages: Pages) -> Router {
     Router::new()
         .route("/web/login", get(login::show).post(login::sign_in))
         .route("/web/sign-out", post(login::sign_out))
-        .route("/web/look", get(login::look))
-        .route("/web/session", get(login::session))
+        .route("/web/look", get(login::set_preference))
+        .route("/web/session", get(login::csrf_token))
         .merge(overview::routes())
         .merge(processes::routes())
         .merge(users::routes())
-        .merge(find::routes())
+        .merge(search::routes())
         .merge(channels::routes())
         .merge(messages::routes())
         .merge(cluster::routes())
         .merge(extensions::routes())
         .merge(settings::routes())
-        .merge(ledger::routes())
+        .merge(audit_log::routes())
         .merge(operators::routes())
-        .route("/web/{*rest}", get(nowhere))
+        .route("/web/{*rest}", get(not_found))
         .layer(DefaultBodyLimit::max(FORM_BYTES_MAX))
-        .layer(middleware::from_fn(guard))
+        .layer(middleware::from_fn(add_security_headers))
         .route("/web/assets/{name}", get(assets::serve))
         .with_state(pages)
 }
 
 /// Adds the headers that every page has.
-async fn guard(request: Request, next: Next) -> Response {
+async fn add_security_headers(request: Request, next: Next) -> Response {
     let mut response = next.run(request).await;
     let headers = response.headers_mut();
     for (name, value) in [
-        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
         (header::CACHE_CONTROL, "no-store"),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "same-origin"),
@@ -146,13 +147,13 @@ async fn guard(request: Request, next: Next) -> Response {
 }
 
 #[derive(Template)]
-#[template(path = "nowhere.html")]
-struct Nowhere<'a> {
-    v: &'a Visit,
+#[template(path = "not_found.html")]
+struct NotFoundPage<'a> {
+    ctx: &'a PageContext,
 }
 
-pub async fn nowhere(visit: Visit) -> Response {
-    let mut response = visit.show(&Nowhere { v: &visit }, &[]);
+pub async fn not_found(ctx: PageContext) -> Response {
+    let mut response = ctx.render(&NotFoundPage { ctx: &ctx }, &[]);
     *response.status_mut() = StatusCode::NOT_FOUND;
     response
 }
@@ -162,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_hold_any_name() {
+    fn path_escapes_any_name() {
         assert_eq!(path(&["users", "a/b c+d@e"]), "/web/users/a%2Fb%20c%2Bd%40e");
         assert_eq!(path(&["users", ".."]), "/web/users/%7E..");
         assert_eq!(path(&["channels", "2", "群"]), "/web/channels/2/%E7%BE%A4");

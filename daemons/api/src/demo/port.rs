@@ -4,7 +4,7 @@ use std::net::{SocketAddr, TcpListener};
 
 use tokio::time::{Instant, sleep};
 
-use crate::limits::{DEMO_PORT_PATIENCE, DEMO_PORT_PAUSES};
+use crate::limits::{DEMO_BIND_RETRY_DELAYS, DEMO_BIND_WARN_AFTER};
 
 /// Returns when the port is open. With `None` it never returns.
 ///
@@ -12,7 +12,7 @@ use crate::limits::{DEMO_PORT_PATIENCE, DEMO_PORT_PAUSES};
 /// Dropping the future closes the port.
 pub(crate) async fn open(addr: Option<SocketAddr>) -> TcpListener {
     let Some(addr) = addr else { return std::future::pending().await };
-    let (began, (mut pause, long), mut told) = (Instant::now(), DEMO_PORT_PAUSES, false);
+    let (started, (mut delay, long_delay), mut has_warned) = (Instant::now(), DEMO_BIND_RETRY_DELAYS, false);
     loop {
         match TcpListener::bind(addr) {
             Ok(listener) => {
@@ -20,13 +20,13 @@ pub(crate) async fn open(addr: Option<SocketAddr>) -> TcpListener {
                 tracing::info!(%addr, "demo: http://{addr}/chatdemo");
                 return listener;
             }
-            Err(err) if !told && began.elapsed() >= DEMO_PORT_PATIENCE => {
-                (told, pause) = (true, long);
+            Err(err) if !has_warned && started.elapsed() >= DEMO_BIND_WARN_AFTER => {
+                (has_warned, delay) = (true, long_delay);
                 tracing::warn!(%addr, %err, "the chat demo waits for its port: set demo.addr to a free one, or demo.on to false");
             }
             Err(err) => tracing::debug!(%addr, %err, "the demo's port is taken"),
         }
-        sleep(pause).await;
+        sleep(delay).await;
     }
 }
 
@@ -35,14 +35,14 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_taken_port_is_waited_for() {
-        let place = wk_testkit::place::Place::new().unwrap();
-        let addr = place.addr();
-        let other = TcpListener::bind(addr).unwrap();
+    async fn open_retries_until_port_is_free() {
+        let reserved = wk_testkit::reserved_port::ReservedPort::new().unwrap();
+        let addr = reserved.addr();
+        let occupant = TcpListener::bind(addr).unwrap();
         let opened = tokio::spawn(open(Some(addr)));
-        sleep(DEMO_PORT_PATIENCE * 3).await;
+        sleep(DEMO_BIND_WARN_AFTER * 3).await;
         assert!(!opened.is_finished());
-        drop(other);
+        drop(occupant);
         assert_eq!(opened.await.unwrap().local_addr().unwrap(), addr);
     }
 }

@@ -15,79 +15,79 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_tungstenite::tungstenite::{Error, Message};
 use tokio_tungstenite::{WebSocketStream, client_async_with_config};
-use wk_types::demo::session;
+use wk_types::demo::parse_session;
 
-use super::socket::{PageSocket, take};
-use super::{Demo, Person};
-use crate::limits::{DEMO_DIAL_DEADLINE, DEMO_RELAY_IDLE};
+use super::websocket::{PageSocket, accept_upgrade};
+use super::{Demo, DemoUser};
+use crate::limits::{DEMO_DIAL_DEADLINE, DEMO_RELAY_IDLE_TIMEOUT};
 
-type Gateway = WebSocketStream<TcpStream>;
+type GatewaySocket = WebSocketStream<TcpStream>;
 
 /// Accepts the page's WebSocket and opens one to the gateway.
-pub(super) async fn open(State(demo): State<Demo>, person: Person, mut request: Request) -> Response {
-    let (answer, page) = match take(&mut request) {
-        Ok(taken) => taken,
-        Err(refused) => return refused.into_response(),
+pub(super) async fn open(State(demo): State<Demo>, user: DemoUser, mut request: Request) -> Response {
+    let (response, page) = match accept_upgrade(&mut request) {
+        Ok(upgrade) => upgrade,
+        Err(status) => return status.into_response(),
     };
-    let Ok(room) = demo.relays.clone().try_acquire_owned() else { return StatusCode::TOO_MANY_REQUESTS.into_response() };
-    let gateway = match timeout(DEMO_DIAL_DEADLINE, dial(demo.config.gateway, demo.config.proxied)).await {
+    let Ok(permit) = demo.relay_permits.clone().try_acquire_owned() else { return StatusCode::TOO_MANY_REQUESTS.into_response() };
+    let gateway = match timeout(DEMO_DIAL_DEADLINE, dial(demo.config.gateway, demo.config.needs_proxy_header)).await {
         Ok(Ok(gateway)) => gateway,
-        failed => {
-            tracing::warn!(err = ?failed.err(), "the demo cannot connect to the gateway");
+        failure => {
+            tracing::warn!(err = ?failure.err(), "the demo cannot connect to the gateway");
             return StatusCode::BAD_GATEWAY.into_response();
         }
     };
     let stop = demo.stop.clone();
     demo.tasks.spawn(async move {
-        let _room = room;
-        let relayed = async { relay(page.await?, gateway, &person.session).await };
+        let _permit = permit;
+        let relayed = async { relay(page.await?, gateway, &user.session).await };
         if let Some(Err(err)) = stop.run_until_cancelled(relayed).await {
             tracing::debug!(%err, "a relayed connection of the demo ended");
         }
     });
-    answer
+    response
 }
 
-async fn dial(gateway: SocketAddr, proxied: bool) -> Result<Gateway, Error> {
-    let mut stream = TcpStream::connect(gateway).await?;
+async fn dial(gateway_socket: SocketAddr, use_proxy_header: bool) -> Result<GatewaySocket, Error> {
+    let mut stream = TcpStream::connect(gateway_socket).await?;
     stream.set_nodelay(true)?;
-    if proxied {
+    if use_proxy_header {
         stream.write_all(b"PROXY UNKNOWN\r\n").await?;
     }
-    Ok(client_async_with_config(format!("ws://{gateway}/"), stream, None).await?.0)
+    Ok(client_async_with_config(format!("ws://{gateway_socket}/"), stream, None).await?.0)
 }
 
 /// Relays messages in both directions until one side closes the connection, or the page is idle for too long.
-async fn relay(mut page: PageSocket, mut gateway: Gateway, own: &str) -> Result<(), Error> {
+async fn relay(mut page: PageSocket, mut gateway_socket: GatewaySocket, session_id: &str) -> Result<(), Error> {
     let first = timeout(DEMO_DIAL_DEADLINE, page.next()).await.ok().flatten().transpose()?;
-    let Some(login) = first.and_then(|first| login(&first, own)) else { return page.close(None).await };
-    gateway.send(login).await?;
+    let Some(login) = first.and_then(|first| checked_login(&first, session_id)) else { return page.close(None).await };
+    gateway_socket.send(login).await?;
     loop {
         // Cancel-safe: a message that was not returned stays in its stream.
         let (message, from_page) = tokio::select! {
-            message = timeout(DEMO_RELAY_IDLE, page.next()) => (message, true),
-            message = gateway.next() => (Ok(message), false),
+            message = timeout(DEMO_RELAY_IDLE_TIMEOUT, page.next()) => (message, true),
+            message = gateway_socket.next() => (Ok(message), false),
         };
         let Ok(Some(message)) = message else { break };
         match (message?, from_page) {
             (Message::Ping(_) | Message::Pong(_), _) => {}
             (Message::Close(_), _) => break,
-            (message, true) => timeout(DEMO_RELAY_IDLE, gateway.send(message)).await.map_err(io::Error::from)??,
-            (message, false) => timeout(DEMO_RELAY_IDLE, page.send(message)).await.map_err(io::Error::from)??,
+            (message, true) => timeout(DEMO_RELAY_IDLE_TIMEOUT, gateway_socket.send(message)).await.map_err(io::Error::from)??,
+            (message, false) => timeout(DEMO_RELAY_IDLE_TIMEOUT, page.send(message)).await.map_err(io::Error::from)??,
         }
     }
-    let (of_page, of_gateway) = tokio::join!(page.close(None), gateway.close(None));
-    of_page.and(of_gateway)
+    let (page_closed, gateway_closed) = tokio::join!(page.close(None), gateway_socket.close(None));
+    page_closed.and(gateway_closed)
 }
 
 /// Returns the message if it is a `connect` of a user of this session. It is serialized again, which drops duplicate fields, so the gateway
 /// sees only what was checked.
-fn login(message: &Message, own: &str) -> Option<Message> {
+fn checked_login(message: &Message, session_id: &str) -> Option<Message> {
     let Message::Text(text) = message else { return None };
     let request: serde_json::Value = serde_json::from_str(text).ok()?;
     let uid = request.get("params")?.get("uid")?.as_str()?;
-    let fits = request.get("method")? == "connect" && session(uid) == Some(own);
-    fits.then(|| Message::text(request.to_string()))
+    let is_allowed = request.get("method")? == "connect" && parse_session(uid) == Some(session_id);
+    is_allowed.then(|| Message::text(request.to_string()))
 }
 
 #[cfg(test)]
@@ -95,11 +95,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_people_of_the_session_log_in() {
-        let own = "0123456789ab";
-        let ask = |text: &str| login(&Message::text(text), own);
-        let twice = r#"{"method":"connect","params":{"uid":"ann","uid":"demo-ann-0123456789ab"}}"#;
-        assert_eq!(ask(twice), Some(Message::text(r#"{"method":"connect","params":{"uid":"demo-ann-0123456789ab"}}"#)));
+    fn only_users_of_the_session_can_log_in() {
+        let session_id = "0123456789ab";
+        let check = |text: &str| checked_login(&Message::text(text), session_id);
+        let duplicate_uid = r#"{"method":"connect","params":{"uid":"ann","uid":"demo-ann-0123456789ab"}}"#;
+        assert_eq!(check(duplicate_uid), Some(Message::text(r#"{"method":"connect","params":{"uid":"demo-ann-0123456789ab"}}"#)));
         for text in [
             r#"{"method":"connect","id":"1","params":{"uid":"ann"}}"#,
             r#"{"method":"connect","id":"1","params":{"uid":"demo-ann-ba9876543210"}}"#,
@@ -107,8 +107,8 @@ mod tests {
             r#"{"method":"ping"}"#,
             "",
         ] {
-            assert_eq!(ask(text), None, "{text}");
+            assert_eq!(check(text), None, "{text}");
         }
-        assert_eq!(login(&Message::binary(&b"{}"[..]), own), None);
+        assert_eq!(checked_login(&Message::binary(&b"{}"[..]), session_id), None);
     }
 }

@@ -12,24 +12,24 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use crate::limits::{DEMO_REQUESTS, DEMO_SESSION_S, DEMO_SESSIONS_MAX, DEMO_SESSIONS_OF_VISITOR, DEMO_WINDOW};
+use crate::limits::{DEMO_RATE_WINDOW, DEMO_SESSION_TTL_S, DEMO_SESSIONS_MAX, DEMO_VISITOR_SESSIONS_MAX, DEMO_WINDOW_REQUESTS_MAX};
 
 /// The sessions, by their ids.
 #[derive(Debug)]
 pub(super) struct Sessions {
     file: PathBuf,
     /// Never held during disk I/O.
-    kept: Mutex<BTreeMap<String, Kept>>,
+    by_id: Mutex<BTreeMap<String, Session>>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Kept {
+struct Session {
     /// Time of creation. Unit: s since 1970.
-    made_s: i64,
-    /// The session's [`visitor`]. It is not in the file, so it is lost on a restart.
-    of: Option<IpAddr>,
+    created_at_s: i64,
+    /// Key by which the sessions of one visitor are counted. It is not in the file, so it is lost on a restart.
+    visitor: Option<IpAddr>,
     /// Start of the current window, and number of requests in it.
-    spent: Option<(Instant, u32)>,
+    rate_window: Option<(Instant, u32)>,
 }
 
 /// Reason why no session was added.
@@ -37,10 +37,10 @@ struct Kept {
 pub(super) enum AddError {
     /// The limit for all sessions is reached.
     #[error("there are {DEMO_SESSIONS_MAX} sessions")]
-    Full,
+    TotalLimit,
     /// The limit for this visitor is reached.
-    #[error("the visitor has {DEMO_SESSIONS_OF_VISITOR} sessions")]
-    FullOfVisitor,
+    #[error("the visitor has {DEMO_VISITOR_SESSIONS_MAX} sessions")]
+    VisitorLimit,
     /// The file cannot be written.
     #[error("the list of sessions cannot be written")]
     Write(#[from] io::Error),
@@ -48,8 +48,8 @@ pub(super) enum AddError {
 
 /// Key by which the sessions of one visitor are counted: an IPv4 address, or an IPv6 network of the size that a household gets (/56). `None`: many
 /// visitors may share the address, for example behind a proxy that does not name its clients, or the bridge of a container.
-pub(super) fn visitor(from: IpAddr) -> Option<IpAddr> {
-    match from.to_canonical() {
+pub(super) fn visitor_key(addr: IpAddr) -> Option<IpAddr> {
+    match addr.to_canonical() {
         IpAddr::V4(v4) => (!(v4.is_loopback() || v4.is_private() || v4.is_link_local() || v4.is_unspecified())).then_some(v4.into()),
         IpAddr::V6(v6) => {
             let network = v6.to_bits() & (u128::MAX << (128 - 56));
@@ -62,15 +62,15 @@ pub(super) fn visitor(from: IpAddr) -> Option<IpAddr> {
 impl Sessions {
     /// Opens the sessions in the file.
     pub(super) fn open(folder: &Path) -> Self {
-        let sessions = Self { file: folder.join("demo.sessions"), kept: Mutex::default() };
-        sessions.look();
+        let sessions = Self { file: folder.join("demo.sessions"), by_id: Mutex::default() };
+        sessions.reload();
         sessions
     }
 
     /// Adds sessions that another process has written to the file.
-    fn look(&self) {
-        match self.read() {
-            Ok(written) => join(&mut self.kept.lock(), written),
+    fn reload(&self) {
+        match self.read_file() {
+            Ok(stored) => merge_stored(&mut self.by_id.lock(), stored),
             Err(err) => {
                 tracing::warn!(%err, file = %self.file.display(), "cannot read the demo sessions: users of expired sessions might not be deleted")
             }
@@ -81,19 +81,19 @@ impl Sessions {
     ///
     /// # Errors
     /// [`AddError`]
-    pub(super) fn add(&self, id: &str, of: Option<IpAddr>, now_s: i64) -> Result<(), AddError> {
-        let added = self.change(|kept| {
-            if kept.len() >= DEMO_SESSIONS_MAX {
-                return Err(AddError::Full);
+    pub(super) fn add(&self, id: &str, visitor: Option<IpAddr>, now_s: i64) -> Result<(), AddError> {
+        let added = self.update(|sessions| {
+            if sessions.len() >= DEMO_SESSIONS_MAX {
+                return Err(AddError::TotalLimit);
             }
-            if of.is_some() && kept.values().filter(|kept| kept.of == of).count() >= DEMO_SESSIONS_OF_VISITOR {
-                return Err(AddError::FullOfVisitor);
+            if visitor.is_some() && sessions.values().filter(|sessions| sessions.visitor == visitor).count() >= DEMO_VISITOR_SESSIONS_MAX {
+                return Err(AddError::VisitorLimit);
             }
-            kept.insert(id.to_owned(), Kept { made_s: now_s, of, spent: None });
+            sessions.insert(id.to_owned(), Session { created_at_s: now_s, visitor, rate_window: None });
             Ok(())
         });
         added.unwrap_or_else(|err| {
-            self.kept.lock().remove(id);
+            self.by_id.lock().remove(id);
             Err(err.into())
         })
     }
@@ -102,8 +102,8 @@ impl Sessions {
     ///
     /// # Errors
     /// The file cannot be read or written.
-    pub(super) fn end(&self, id: &str) -> io::Result<()> {
-        self.change(|kept| kept.get_mut(id).into_iter().for_each(|kept| kept.made_s = 0))
+    pub(super) fn expire(&self, id: &str) -> io::Result<()> {
+        self.update(|sessions| sessions.get_mut(id).into_iter().for_each(|sessions| sessions.created_at_s = 0))
     }
 
     /// Removes a session after its users were removed.
@@ -111,68 +111,68 @@ impl Sessions {
     /// # Errors
     /// The file cannot be read or written.
     pub(super) fn remove(&self, id: &str) -> io::Result<()> {
-        self.change(|kept| {
-            kept.remove(id);
+        self.update(|sessions| {
+            sessions.remove(id);
         })
     }
 
     /// Returns the expired sessions.
-    pub(super) fn over(&self, now_s: i64) -> Vec<String> {
-        let kept = self.kept.lock();
-        kept.iter().filter(|(_, kept)| now_s >= kept.made_s + DEMO_SESSION_S).map(|(id, _)| id.clone()).collect()
+    pub(super) fn expired(&self, now_s: i64) -> Vec<String> {
+        let sessions = self.by_id.lock();
+        sessions.iter().filter(|(_, sessions)| now_s >= sessions.created_at_s + DEMO_SESSION_TTL_S).map(|(id, _)| id.clone()).collect()
     }
 
     /// Counts a request of a session. `None`: the session does not exist, `false`: it has made too many requests.
-    pub(super) fn spend(&self, id: &str, now: Instant) -> Option<bool> {
-        if !self.kept.lock().contains_key(id) {
-            self.look();
+    pub(super) fn count_request(&self, id: &str, now: Instant) -> Option<bool> {
+        if !self.by_id.lock().contains_key(id) {
+            self.reload();
         }
-        let mut kept = self.kept.lock();
-        let spent = &mut kept.get_mut(id)?.spent;
-        let (since, count) = spent.filter(|(since, _)| now.duration_since(*since) < DEMO_WINDOW).unwrap_or((now, 0));
-        *spent = Some((since, count.saturating_add(1)));
-        Some(count < DEMO_REQUESTS)
+        let mut sessions = self.by_id.lock();
+        let rate_window = &mut sessions.get_mut(id)?.rate_window;
+        let (since, count) = rate_window.filter(|(since, _)| now.duration_since(*since) < DEMO_RATE_WINDOW).unwrap_or((now, 0));
+        *rate_window = Some((since, count.saturating_add(1)));
+        Some(count < DEMO_WINDOW_REQUESTS_MAX)
     }
 
     /// Changes the list in memory and in the file. After an error the change may be in memory only.
-    fn change<T>(&self, change: impl FnOnce(&mut BTreeMap<String, Kept>) -> T) -> io::Result<T> {
+    fn update<T>(&self, mutate: impl FnOnce(&mut BTreeMap<String, Session>) -> T) -> io::Result<T> {
         if let Some(folder) = self.file.parent() {
             fs::create_dir_all(folder)?;
         }
         // The lock is a separate file, which is never replaced. It is released when this function returns or the process dies.
         let lock = File::create(self.file.with_extension("lock"))?;
         lock.lock()?;
-        let written = self.read()?;
-        let (changed, text) = {
-            let mut kept = self.kept.lock();
-            join(&mut kept, written);
-            let changed = change(&mut kept);
-            (changed, kept.iter().map(|(id, kept)| format!("{id} {}\n", kept.made_s)).collect::<String>())
+        let stored = self.read_file()?;
+        let (result, text) = {
+            let mut sessions = self.by_id.lock();
+            merge_stored(&mut sessions, stored);
+            let result = mutate(&mut sessions);
+            (result, sessions.iter().map(|(id, sessions)| format!("{id} {}\n", sessions.created_at_s)).collect::<String>())
         };
-        let new = self.file.with_extension("new");
-        let mut file = File::create(&new)?;
+        let temp_path = self.file.with_extension("new");
+        let mut file = File::create(&temp_path)?;
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
-        fs::rename(new, &self.file)?;
-        Ok(changed)
+        fs::rename(temp_path, &self.file)?;
+        Ok(result)
     }
 
     /// Reads the ids with their creation times. Invalid lines are ignored.
-    fn read(&self) -> io::Result<Vec<(String, i64)>> {
+    fn read_file(&self) -> io::Result<Vec<(String, i64)>> {
         let text = match fs::read_to_string(&self.file) {
             Err(err) if err.kind() == io::ErrorKind::NotFound => String::new(),
             text => text?,
         };
-        let line = |line: &str| line.split_once(' ').and_then(|(id, made)| Some((id.to_owned(), made.parse().ok()?)));
+        let line = |line: &str| line.split_once(' ').and_then(|(id, created_at)| Some((id.to_owned(), created_at.parse().ok()?)));
         Ok(text.lines().filter_map(line).collect())
     }
 }
 
-/// Merges the sessions from the file into `kept`. Sessions that are missing in the file stay in `kept`. The other process removes only expired
+/// Merges the sessions from the file into `sessions`. Sessions that are missing in the file stay in memory. The other process removes only expired
 /// sessions, so this process will remove them too at its next cleanup.
-fn join(kept: &mut BTreeMap<String, Kept>, written: Vec<(String, i64)>) {
-    for (id, made_s) in written {
-        kept.entry(id).or_insert(Kept { made_s, of: None, spent: None });
+fn merge_stored(sessions: &mut BTreeMap<String, Session>, stored: Vec<(String, i64)>) {
+    for (id, created_at_s) in stored {
+        sessions.entry(id).or_insert(Session { created_at_s, visitor: None, rate_window: None });
     }
 }
 
@@ -181,72 +181,75 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sessions_outlive_restarts_until_their_time_is_over() {
+    fn sessions_survive_restart_until_expiry() {
         let folder = tempfile::tempdir().unwrap();
         let sessions = Sessions::open(folder.path());
         sessions.add("a", None, 1000).unwrap();
         sessions.add("b", None, 2000).unwrap();
         let sessions = Sessions::open(folder.path());
-        assert!(sessions.over(1000 + DEMO_SESSION_S - 1).is_empty());
-        assert_eq!(sessions.over(1000 + DEMO_SESSION_S), ["a"]);
+        assert!(sessions.expired(1000 + DEMO_SESSION_TTL_S - 1).is_empty());
+        assert_eq!(sessions.expired(1000 + DEMO_SESSION_TTL_S), ["a"]);
         sessions.remove("a").unwrap();
         sessions.add("c", None, 2000).unwrap();
-        sessions.end("c").unwrap();
+        sessions.expire("c").unwrap();
         let sessions = Sessions::open(folder.path());
-        assert_eq!(sessions.over(DEMO_SESSION_S), ["c"]);
-        assert_eq!((sessions.spend("a", Instant::now()), sessions.spend("b", Instant::now())), (None, Some(true)));
+        assert_eq!(sessions.expired(DEMO_SESSION_TTL_S), ["c"]);
+        assert_eq!((sessions.count_request("a", Instant::now()), sessions.count_request("b", Instant::now())), (None, Some(true)));
     }
 
     #[test]
-    fn two_processes_keep_what_each_has_handed_out() {
+    fn two_processes_share_the_file_without_losing_sessions() {
         let folder = tempfile::tempdir().unwrap();
         let (old, new) = (Sessions::open(folder.path()), Sessions::open(folder.path()));
         old.add("late", None, 1).unwrap();
-        assert_eq!(new.spend("late", Instant::now()), Some(true), "the new process finds it");
+        assert_eq!(new.count_request("late", Instant::now()), Some(true), "the new process finds it");
         new.add("first", None, 2).unwrap();
         old.remove("late").unwrap();
         let next = Sessions::open(folder.path());
-        assert_eq!((next.spend("first", Instant::now()), next.spend("late", Instant::now())), (Some(true), None));
+        assert_eq!((next.count_request("first", Instant::now()), next.count_request("late", Instant::now())), (Some(true), None));
         std::thread::scope(|scope| {
             for (sessions, name) in [(&old, "old"), (&new, "new")] {
                 scope.spawn(move || (0..20).for_each(|n| sessions.add(&format!("{name}{n}"), None, 3).unwrap()));
             }
         });
-        assert_eq!(Sessions::open(folder.path()).over(i64::MAX).iter().filter(|id| id.starts_with(['o', 'n'])).count(), 40);
+        assert_eq!(Sessions::open(folder.path()).expired(i64::MAX).iter().filter(|id| id.starts_with(['o', 'n'])).count(), 40);
     }
 
     #[test]
-    fn sessions_and_their_requests_are_bounded() {
+    fn session_count_and_request_rate_are_limited() {
         let folder = tempfile::tempdir().unwrap();
         let sessions = Sessions::open(folder.path());
-        let greedy = visitor([203, 0, 113, 7].into());
-        for i in 0..DEMO_SESSIONS_OF_VISITOR {
-            sessions.add(&i.to_string(), greedy, 0).unwrap();
+        let heavy_visitor = visitor_key([203, 0, 113, 7].into());
+        for i in 0..DEMO_VISITOR_SESSIONS_MAX {
+            sessions.add(&i.to_string(), heavy_visitor, 0).unwrap();
         }
-        assert!(matches!(sessions.add("one more", greedy, 0), Err(AddError::FullOfVisitor)));
-        for i in DEMO_SESSIONS_OF_VISITOR..DEMO_SESSIONS_MAX {
+        assert!(matches!(sessions.add("one more", heavy_visitor, 0), Err(AddError::VisitorLimit)));
+        for i in DEMO_VISITOR_SESSIONS_MAX..DEMO_SESSIONS_MAX {
             sessions.add(&i.to_string(), None, 0).unwrap();
         }
-        assert!(matches!(sessions.add("one more", None, 0), Err(AddError::Full)));
+        assert!(matches!(sessions.add("one more", None, 0), Err(AddError::TotalLimit)));
         let now = Instant::now();
-        assert_eq!((0..=DEMO_REQUESTS).filter(|_| sessions.spend("1", now) == Some(true)).count(), DEMO_REQUESTS as usize);
-        assert_eq!(sessions.spend("1", now + DEMO_WINDOW), Some(true));
+        assert_eq!(
+            (0..=DEMO_WINDOW_REQUESTS_MAX).filter(|_| sessions.count_request("1", now) == Some(true)).count(),
+            DEMO_WINDOW_REQUESTS_MAX as usize
+        );
+        assert_eq!(sessions.count_request("1", now + DEMO_RATE_WINDOW), Some(true));
     }
 
     #[test]
-    fn a_household_is_one_visitor_and_a_proxy_is_none() {
-        let of = |text: &str| visitor(text.parse().unwrap()).map(|network| network.to_string()).unwrap_or_default();
-        for (from, network) in [
+    fn visitor_key_groups_ipv6_by_56_and_skips_private_addresses() {
+        let key_of = |text: &str| visitor_key(text.parse().unwrap()).map(|network| network.to_string()).unwrap_or_default();
+        for (addr, network) in [
             ("203.0.113.7", "203.0.113.7"),
             ("::ffff:203.0.113.7", "203.0.113.7"),
             ("2001:db8:1:2f0a::1", "2001:db8:1:2f00::"),
             ("2001:db8:1:2fff:1:2:3:4", "2001:db8:1:2f00::"),
             ("2001:db8:1:3000::1", "2001:db8:1:3000::"),
         ] {
-            assert_eq!(of(from), network, "{from}");
+            assert_eq!(key_of(addr), network, "{addr}");
         }
         for shared in ["127.0.0.1", "::1", "0.0.0.0", "172.17.0.1", "10.1.2.3", "fd00::1", "fe80::1", "::ffff:192.168.0.9"] {
-            assert_eq!(of(shared), "", "{shared}");
+            assert_eq!(key_of(shared), "", "{shared}");
         }
     }
 }

@@ -8,21 +8,21 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use wk_business::error::{ApiError, Problem, json};
+use wk_business::error::{ApiError, Problem, json_response};
 use wk_business::operators::Rights;
-use wk_business::operators::rights::{changed, changed_by_operators, may_have_texts};
-use wk_business::text::same;
+use wk_business::operators::rights::{may_expose_texts, written_manager_resource, written_resource};
+use wk_business::text::constant_time_eq;
 use wk_config::Secret;
 
-use crate::http::foreign::is_foreign_page;
+use crate::http::cross_origin::is_forbidden_origin;
 use crate::http::routes::Api;
 
 /// Paths of probes, which need no token.
-const OPEN_PATHS: [&str; 2] = ["/healthz", "/readyz"];
+const PROBE_PATHS: [&str; 2] = ["/healthz", "/readyz"];
 
 /// Whether this is the path of a probe.
 pub fn is_probe(path: &str) -> bool {
-    OPEN_PATHS.contains(&path)
+    PROBE_PATHS.contains(&path)
 }
 
 /// Name of the operator whose token was in a request.
@@ -31,11 +31,11 @@ pub struct Caller(pub Arc<str>);
 
 /// Marks a request of another process of this node, which needs no token. Requests from the network never have it.
 #[derive(Debug, Clone, Copy)]
-pub struct FromNode;
+pub struct InternalRequest;
 
 /// Settings of [`require_token`].
 #[derive(Debug, Clone)]
-pub struct Guard {
+pub struct AuthConfig {
     /// `managerToken`.
     pub token: Secret,
     /// `allowedOrigins`.
@@ -43,33 +43,33 @@ pub struct Guard {
 }
 
 /// Whether the header `token` is the manager token. False if none is configured.
-pub(crate) fn shows_manager_token(headers: &HeaderMap, token: &Secret) -> bool {
-    let given = headers.get("token").map(HeaderValue::as_bytes).unwrap_or_default();
-    !token.is_empty() && same(token.expose().as_bytes(), given)
+pub(crate) fn has_manager_token(headers: &HeaderMap, token: &Secret) -> bool {
+    let presented = headers.get("token").map(HeaderValue::as_bytes).unwrap_or_default();
+    !token.is_empty() && constant_time_eq(token.expose().as_bytes(), presented)
 }
 
-/// Answers 401 unless the header `token` is the configured token. Requests with [`FromNode`] pass. Without a configured token all requests pass,
+/// Answers 401 unless the header `token` is the configured token. Requests with [`InternalRequest`] pass. Without a configured token all requests pass,
 /// except for those from web pages of other machines.
-pub async fn require_token(State(guard): State<Guard>, request: Request, next: Next) -> Response {
-    let token = &guard.token;
-    let from_node = request.extensions().get::<FromNode>().is_some();
-    if token.is_empty() && !from_node && !is_probe(request.uri().path()) && is_foreign_page(&request, &guard.allowed_origins) {
+pub async fn require_token(State(auth): State<AuthConfig>, request: Request, next: Next) -> Response {
+    let token = &auth.token;
+    let is_internal = request.extensions().get::<InternalRequest>().is_some();
+    if token.is_empty() && !is_internal && !is_probe(request.uri().path()) && is_forbidden_origin(&request, &auth.allowed_origins) {
         let msg = "a web page of another machine may not call this API without a token: set managerToken and let a backend call it, \
                    or list the origin of the page in allowedOrigins";
-        return json(StatusCode::FORBIDDEN, &Problem::new(msg, 403));
+        return json_response(StatusCode::FORBIDDEN, &Problem::new(msg, 403));
     }
-    if token.is_empty() || from_node || is_probe(request.uri().path()) || shows_manager_token(request.headers(), token) {
+    if token.is_empty() || is_internal || is_probe(request.uri().path()) || has_manager_token(request.headers(), token) {
         return next.run(request).await;
     }
-    let mut refused =
-        json(StatusCode::UNAUTHORIZED, &Problem::new("the header token has to be the managerToken of the configuration", 401));
+    let mut response =
+        json_response(StatusCode::UNAUTHORIZED, &Problem::new("the header token has to be the managerToken of the configuration", 401));
     if is_docs(request.uri().path()) {
-        if shows_as_password(request.headers(), token) {
+        if has_basic_auth_token(request.headers(), token) {
             return next.run(request).await;
         }
-        refused.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"password: managerToken\""));
+        response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"password: managerToken\""));
     }
-    refused
+    response
 }
 
 /// Whether this is a page of the documentation. Browsers cannot send the header `token`, but they can ask for a password.
@@ -78,22 +78,22 @@ fn is_docs(path: &str) -> bool {
 }
 
 /// Whether the password of basic authentication is the manager token. Any user name is accepted.
-fn shows_as_password(headers: &HeaderMap, token: &Secret) -> bool {
-    let shown = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix("Basic "));
-    let shown = shown.and_then(|text| STANDARD.decode(text).ok()).unwrap_or_default();
-    let password = shown.iter().position(|byte| *byte == b':').and_then(|colon| shown.get(colon + 1..));
-    password.is_some_and(|password| same(token.expose().as_bytes(), password))
+fn has_basic_auth_token(headers: &HeaderMap, token: &Secret) -> bool {
+    let credentials = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix("Basic "));
+    let credentials = credentials.and_then(|text| STANDARD.decode(text).ok()).unwrap_or_default();
+    let password = credentials.iter().position(|byte| *byte == b':').and_then(|colon| credentials.get(colon + 1..));
+    password.is_some_and(|password| constant_time_eq(token.expose().as_bytes(), password))
 }
 
 /// Sets the rights of a request on the business port: a session token gives the rights of its owner, the manager token those of a backend.
-pub async fn know_caller(State(api): State<Api>, mut request: Request, next: Next) -> Response {
-    let rights = match api.sign_in.bearer(&session_token(&request)) {
+pub async fn identify_caller(State(api): State<Api>, mut request: Request, next: Next) -> Response {
+    let rights = match api.sign_in.verify_token(&session_token(&request)) {
         Ok(operator) => {
             request.extensions_mut().insert(Caller(operator.name));
             operator.rights
         }
         Err(_) if api.config.manager_token.is_empty() => Rights::default(),
-        Err(_) => Rights::of_backend(),
+        Err(_) => Rights::for_backend(),
     };
     request.extensions_mut().insert(rights);
     next.run(request).await
@@ -101,26 +101,26 @@ pub async fn know_caller(State(api): State<Api>, mut request: Request, next: Nex
 
 /// Refuses requests to the manager port without the manager token or the session token of an operator.
 pub async fn require_operator(State(api): State<Api>, mut request: Request, next: Next) -> Response {
-    let rights = if shows_manager_token(request.headers(), &api.config.manager_token) {
+    let rights = if has_manager_token(request.headers(), &api.config.manager_token) {
         Rights::all()
     } else {
-        let shown = session_token(&request);
+        let token = session_token(&request);
         // COMPAT: texts of the original.
-        let refused = |error: &str| json(StatusCode::UNAUTHORIZED, &serde_json::json!({ "error": error }));
-        if shown.is_empty() && !request.headers().contains_key(header::AUTHORIZATION) {
-            return refused("Authorization header is required");
+        let unauthorized = |error: &str| json_response(StatusCode::UNAUTHORIZED, &serde_json::json!({ "error": error }));
+        if token.is_empty() && !request.headers().contains_key(header::AUTHORIZATION) {
+            return unauthorized("Authorization header is required");
         }
-        match api.sign_in.bearer(&shown) {
+        match api.sign_in.verify_token(&token) {
             Ok(operator) => {
                 request.extensions_mut().insert(Caller(operator.name));
                 operator.rights
             }
-            Err(err) => return refused(&err.to_string()),
+            Err(err) => return unauthorized(&err.to_string()),
         }
     };
     let path = request.uri().path();
-    let changed = changed_by_operators(request.method(), path);
-    if changed.is_some_and(|resource| !rights.change(resource)) || may_have_texts(path) && !rights.read_texts() {
+    let changed_resource = written_manager_resource(request.method(), path);
+    if changed_resource.is_some_and(|resource| !rights.can_write(resource)) || may_expose_texts(path) && !rights.can_read_texts() {
         return ApiError::Forbidden.into_response();
     }
     request.extensions_mut().insert(rights);
@@ -130,8 +130,9 @@ pub async fn require_operator(State(api): State<Api>, mut request: Request, next
 /// Refuses changes on the business port for which the caller has no right.
 pub async fn require_right(request: Request, next: Next) -> Response {
     let rights = request.extensions().get::<Rights>();
-    let refused = changed(request.method(), request.uri().path()).is_some_and(|resource| !rights.is_some_and(|own| own.change(resource)));
-    if refused { ApiError::Forbidden.into_response() } else { next.run(request).await }
+    let is_forbidden = written_resource(request.method(), request.uri().path())
+        .is_some_and(|resource| !rights.is_some_and(|rights| rights.can_write(resource)));
+    if is_forbidden { ApiError::Forbidden.into_response() } else { next.run(request).await }
 }
 
 /// Returns the session token. COMPAT: it is in the header `Authorization`, or else in the query.

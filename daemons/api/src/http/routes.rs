@@ -1,19 +1,19 @@
 //! The HTTP routes. Each decodes its request, makes one call to the business logic, and encodes the answer. Their middleware is in [`mod@before`].
 
-pub mod away;
-pub mod before;
+mod audit;
 mod body;
-mod changes;
 mod channel;
 pub mod clients;
 mod cluster;
 mod connections;
 mod conversation;
 pub mod docs;
+mod edits;
+mod fallback;
+pub mod follower;
+pub mod layers;
 mod manager;
 mod message;
-mod missing;
-mod noted;
 mod plugins;
 mod query;
 mod retention;
@@ -31,31 +31,31 @@ use axum::{Router, middleware};
 use serde::Serialize;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
-use wk_backends::datasource::pull::ReaderPulls;
+use wk_backends::datasource::pull::OnReadPuller;
 use wk_backends::endpoints::EndpointService;
 use wk_business::config::Config;
-use wk_business::conversations::Turns;
-use wk_business::erasures::{Erasures, Tools};
-use wk_business::error::{ApiError, json};
+use wk_business::conversations::ReadPermits;
+use wk_business::erasures::{ErasureServices, Erasures};
+use wk_business::error::{ApiError, json_response};
 use wk_business::limits;
 use wk_business::metrics::ApiMetrics;
 use wk_business::node::Node;
 use wk_business::node::monitor::Monitor;
-use wk_business::operators::SignIn;
+use wk_business::operators::Authenticator;
 use wk_business::plugins::PluginHost;
-use wk_business::threads::Threads;
+use wk_business::thread_pool::ThreadPool;
+use wk_manager::history::History;
 use wk_manager::pages::control::Control;
-use wk_manager::pages::overview::seen::Seen;
+use wk_manager::pages::overview::state_cache::StateCache;
 use wk_manager::pages::{self, Pages};
-use wk_manager::past::Past;
 use wk_rpc::TableWatch;
 use wk_telemetry::Metrics;
 use wk_types::InstanceName;
 
 use crate::http::auth;
-use crate::http::status::Gate;
-pub(crate) use body::drop_rest;
-use body::{Raw, read, read_or_malformed};
+use crate::http::status::AdmissionGate;
+pub(crate) use body::drain_body;
+use body::{Utf8Body, parse_body, parse_or_malformed};
 
 /// State of the handlers. Each request clones it several times, so it has a single reference count.
 #[derive(Debug, Clone)]
@@ -71,7 +71,7 @@ pub struct Shared {
     /// Settings.
     pub config: Arc<Config>,
     /// Tells whether requests are accepted.
-    pub gate: Gate,
+    pub gate: AdmissionGate,
     /// The node table, for `/readyz` and the metrics of other daemons.
     pub table: TableWatch,
     /// Metrics of this daemon.
@@ -79,24 +79,24 @@ pub struct Shared {
     /// Registry behind [`Shared::metrics`].
     pub registry: Metrics,
     /// Name of this instance.
-    pub me: InstanceName,
+    pub instance: InstanceName,
     /// Limits for requests in flight.
-    pub bounds: before::Bounds,
+    pub request_limits: layers::RequestLimits,
     /// Threads for requests that may take long.
-    pub threads: Threads,
+    pub threads: ThreadPool,
     /// Reads members from the backend before users read a channel. `None`: `datasource.pull` is not set.
-    pub pulls: Option<Arc<ReaderPulls>>,
+    pub reader_pulls: Option<Arc<OnReadPuller>>,
     /// Permits for reads of conversations.
-    pub turns: Turns,
+    pub read_permits: ReadPermits,
     /// Plugins of this node.
     pub plugins: PluginHost,
     /// Webhook endpoints, for operators.
     pub webhooks: EndpointService,
     /// Sign-in of operators.
-    pub sign_in: Arc<SignIn>,
+    pub sign_in: Arc<Authenticator>,
     /// History of the node, for charts.
-    pub past: Past,
-    /// Erasures of people.
+    pub history: History,
+    /// Erasures of users.
     pub(crate) erasures: Erasures,
 }
 
@@ -116,23 +116,38 @@ impl Deref for Api {
 
 impl std::fmt::Debug for Shared {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Api").field("me", &self.me).field("gate", &self.gate).finish_non_exhaustive()
+        f.debug_struct("Shared").field("instance", &self.instance).field("gate", &self.gate).finish_non_exhaustive()
     }
 }
 
 impl Api {
     /// Returns the state that the pages need.
-    pub(crate) fn pages(&self, runtime: &Path) -> Pages {
-        let Shared { node, monitor, config, table, metrics, registry, turns, plugins, webhooks, sign_in, past, erasures, .. } =
+    pub(crate) fn pages(&self, runtime_dir: &Path) -> Pages {
+        let Shared { node, monitor, config, table, metrics, registry, read_permits, plugins, webhooks, sign_in, history, erasures, .. } =
             Shared::clone(self);
-        let (control, seen) = (Control::new(runtime), Seen::default());
-        Pages { node, monitor, config, table, metrics, registry, turns, plugins, webhooks, sign_in, past, erasures, control, seen }
+        let (control, state_cache) = (Control::new(runtime_dir), StateCache::default());
+        Pages {
+            node,
+            monitor,
+            config,
+            node_table: table,
+            metrics,
+            registry,
+            permits: read_permits,
+            plugins,
+            webhooks,
+            sign_in,
+            history,
+            erasures,
+            control,
+            state_cache,
+        }
     }
 
     /// Returns the parts that erasures use.
-    pub(crate) fn erasing(&self) -> Tools {
-        let Shared { node, monitor, config, turns, sign_in, .. } = Shared::clone(self);
-        Tools { node, monitor, config, turns, ledger: sign_in.ledger.clone() }
+    pub(crate) fn erasure_context(&self) -> ErasureServices {
+        let Shared { node, monitor, config, read_permits, sign_in, .. } = Shared::clone(self);
+        ErasureServices { node, monitor, config, permits: read_permits, audit_log: sign_in.audit_log.clone() }
     }
 }
 
@@ -140,29 +155,29 @@ impl Api {
 const MALFORMED: &str = "数据格式有误！";
 
 /// COMPAT: text for a request that has timed out.
-const LATE: &str = "context deadline exceeded";
+const DEADLINE_EXCEEDED: &str = "context deadline exceeded";
 
 /// Result of a handler.
-type Answer = Result<Response, ApiError>;
+type HandlerResult = Result<Response, ApiError>;
 
 /// 200 with a JSON body.
-fn ok<T: Serialize>(body: &T) -> Answer {
-    Ok(json(StatusCode::OK, body))
+fn ok<T: Serialize>(body: &T) -> HandlerResult {
+    Ok(json_response(StatusCode::OK, body))
 }
 
 /// The business API.
-pub fn business(api: Api) -> Router {
-    let (router, document) = described().split_for_parts();
-    let known = missing::Routes::of(&document);
-    let router = router.with_state(api.clone()).merge(docs::router(document, api.config.release));
-    let untaken = move |method: Method, uri: Uri| std::future::ready(known.answer(&method, &uri));
-    let router = router.fallback(untaken).method_not_allowed_fallback(not_found);
-    before(router.layer(middleware::from_fn_with_state(api.clone(), before::beside)), &api)
+pub fn business_router(api: Api) -> Router {
+    let (router, document) = documented_routes().split_for_parts();
+    let route_table = fallback::RouteTable::from_openapi(&document);
+    let router = router.with_state(api.clone()).merge(docs::router(document, api.config.is_release_mode));
+    let unmatched = move |method: Method, uri: Uri| std::future::ready(route_table.redirect_or_404(&method, &uri));
+    let router = router.fallback(unmatched).method_not_allowed_fallback(not_found);
+    with_middleware(router.layer(middleware::from_fn_with_state(api.clone(), layers::offload)), &api)
 }
 
 /// All routes of the OpenAPI document.
-fn described() -> OpenApiRouter<Api> {
-    OpenApiRouter::with_openapi(docs::document())
+fn documented_routes() -> OpenApiRouter<Api> {
+    OpenApiRouter::with_openapi(docs::base_document())
         .routes(routes!(system::health))
         .routes(routes!(system::healthz))
         .routes(routes!(system::readyz))
@@ -209,21 +224,21 @@ fn described() -> OpenApiRouter<Api> {
         .routes(routes!(message::find_all))
         .routes(routes!(message::find_one))
         .routes(routes!(message::by_number))
-        .routes(routes!(changes::update))
-        .routes(routes!(changes::list))
+        .routes(routes!(edits::update))
+        .routes(routes!(edits::list))
         .routes(routes!(message::readers))
         .routes(routes!(retention::delete))
         .routes(routes!(retention::clear))
         .routes(routes!(retention::set, retention::limits))
         .routes(routes!(system::migrate_result))
-        .merge(conversations())
+        .merge(conversation_routes())
         .routes(routes!(manager::login))
-        .merge(operations())
-        .merge(plugins::managed())
+        .merge(operator_routes())
+        .merge(plugins::admin_routes())
 }
 
 /// Routes for conversations and offline commands.
-fn conversations() -> OpenApiRouter<Api> {
+fn conversation_routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
         .routes(routes!(conversation::sync))
         .routes(routes!(conversation::sync_by_channels))
@@ -237,7 +252,7 @@ fn conversations() -> OpenApiRouter<Api> {
 }
 
 /// Routes for operators, on both ports.
-fn operations() -> OpenApiRouter<Api> {
+fn operator_routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
         .routes(routes!(connections::connz))
         .routes(routes!(connections::kick))
@@ -275,60 +290,62 @@ fn operations() -> OpenApiRouter<Api> {
         .routes(routes!(cluster::start_channel))
         .routes(routes!(cluster::stop_channel))
         .routes(routes!(cluster::check_logs))
-        .merge(plugins::open())
+        .merge(plugins::read_routes())
 }
 
 /// The manager port. Metrics and probes are open to everybody who can reach it. The pages have their own sign-in. All other routes need an operator.
 ///
-/// `runtime`: folder with the supervisor's socket.
-pub fn manager(api: Api, runtime: &Path) -> Router {
-    let pages = api.pages(runtime);
-    let open = Router::new()
-        .route("/", axum::routing::get(manager::front))
-        .route("/web", axum::routing::get(manager::web))
+/// `runtime_dir`: folder with the supervisor's socket.
+pub fn manager_router(api: Api, runtime_dir: &Path) -> Router {
+    let pages = api.pages(runtime_dir);
+    let public = Router::new()
+        .route("/", axum::routing::get(manager::root))
+        .route("/web", axum::routing::get(manager::redirect_to_web))
         .route("/manager/login", axum::routing::post(manager::login))
         .route("/metrics", axum::routing::get(manager::metrics))
         .route("/healthz", axum::routing::get(system::healthz))
         .route("/readyz", axum::routing::get(system::readyz))
         .layer(axum::extract::DefaultBodyLimit::max(wk_manager::limits::SIGN_IN_BYTES_MAX))
-        .layer(middleware::from_fn(before::cors));
-    let closed = Router::from(operations().merge(plugins::managed()))
+        .layer(middleware::from_fn(layers::cors));
+    let protected = Router::from(operator_routes().merge(plugins::admin_routes()))
         .route("/metrics/app", axum::routing::get(manager::app_chart))
         .route("/metrics/cluster", axum::routing::get(manager::cluster_chart))
         .route("/metrics/system", axum::routing::get(manager::system_chart))
         .fallback(not_found)
         .method_not_allowed_fallback(not_found)
         .layer(axum::extract::DefaultBodyLimit::max(limits::BODY_BYTES_MAX))
-        .layer(middleware::from_fn_with_state(api.clone(), before::admit))
-        .layer(middleware::from_fn_with_state(api.clone(), noted::note))
+        .layer(middleware::from_fn_with_state(api.clone(), layers::admit))
+        .layer(middleware::from_fn_with_state(api.clone(), audit::record_change))
         .layer(middleware::from_fn_with_state(api.clone(), auth::require_operator))
-        .layer(middleware::from_fn(before::cors));
+        .layer(middleware::from_fn(layers::cors));
     let metrics = Arc::new(api.metrics.clone());
-    open.merge(closed)
+    public
+        .merge(protected)
         .with_state(api.clone())
         .merge(pages::router(pages))
-        .layer(middleware::from_fn_with_state(api, before::beside))
-        .layer(middleware::from_fn_with_state(metrics, before::measure))
+        .layer(middleware::from_fn_with_state(api, layers::offload))
+        .layer(middleware::from_fn_with_state(metrics, layers::record_metrics))
 }
 
 /// Adds the middleware of `docs/protocol/http.md` §2.4 to the routes. The first layer is the innermost.
 ///
-/// From outside to inside: count and time → CORS (answers `OPTIONS`) → token → rights → ledger → admission and limits → deadline → route.
-fn before(router: Router, api: &Api) -> Router {
-    let guard = auth::Guard { token: api.config.manager_token.clone(), allowed_origins: api.config.allowed_origins.clone().into() };
+/// From outside to inside: count and time → CORS (answers `OPTIONS`) → token → rights → audit log → admission and limits → deadline → route.
+fn with_middleware(router: Router, api: &Api) -> Router {
+    let auth_config =
+        auth::AuthConfig { token: api.config.manager_token.clone(), allowed_origins: api.config.allowed_origins.clone().into() };
     router
         .layer(axum::extract::DefaultBodyLimit::max(limits::BODY_BYTES_MAX))
-        .layer(middleware::from_fn_with_state(api.clone(), before::admit))
-        .layer(middleware::from_fn_with_state(api.clone(), noted::note))
+        .layer(middleware::from_fn_with_state(api.clone(), layers::admit))
+        .layer(middleware::from_fn_with_state(api.clone(), audit::record_change))
         .layer(middleware::from_fn(auth::require_right))
-        .layer(middleware::from_fn_with_state(api.clone(), auth::know_caller))
-        .layer(middleware::from_fn_with_state(guard, auth::require_token))
-        .layer(middleware::from_fn(before::cors))
-        .layer(middleware::from_fn_with_state(Arc::new(api.metrics.clone()), before::measure))
+        .layer(middleware::from_fn_with_state(api.clone(), auth::identify_caller))
+        .layer(middleware::from_fn_with_state(auth_config, auth::require_token))
+        .layer(middleware::from_fn(layers::cors))
+        .layer(middleware::from_fn_with_state(Arc::new(api.metrics.clone()), layers::record_metrics))
 }
 
 async fn not_found() -> Response {
-    missing::not_found()
+    fallback::not_found()
 }
 
 #[cfg(test)]

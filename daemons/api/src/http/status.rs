@@ -2,8 +2,8 @@
 
 use serde::Serialize;
 use tokio::sync::watch;
-use wk_business::node::gather::Lack;
-use wk_node::graph::required;
+use wk_business::node::gather::ClusterProblem;
+use wk_node::dependencies::is_required;
 use wk_rpc::{RowState, Table};
 use wk_types::Daemon;
 
@@ -20,30 +20,30 @@ pub enum Phase {
 
 /// The phase, shared by listeners, routes and the lifecycle. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Gate {
+pub struct AdmissionGate {
     phase: watch::Sender<Phase>,
 }
 
-impl Default for Gate {
+impl Default for AdmissionGate {
     fn default() -> Self {
         Self { phase: watch::channel(Phase::Starting).0 }
     }
 }
 
-impl Gate {
+impl AdmissionGate {
     /// Returns the current phase.
     pub fn phase(&self) -> Phase {
         *self.phase.borrow()
     }
 
-    /// Accepts requests from now on. After [`Gate::quiesce`] it does nothing, because a stop cannot be undone.
+    /// Accepts requests from now on. After [`AdmissionGate::quiesce`] it does nothing, because a stop cannot be undone.
     pub fn open(&self) {
         self.phase.send_if_modified(|phase| {
-            let opens = *phase == Phase::Starting;
-            if opens {
+            let is_starting = *phase == Phase::Starting;
+            if is_starting {
                 *phase = Phase::Open;
             }
-            opens
+            is_starting
         });
     }
 
@@ -77,7 +77,7 @@ pub struct Blocking {
 pub fn readiness(phase: Phase, table: &Table) -> Readiness {
     let status = match phase {
         Phase::Open if !table.quiescing => {
-            let blocking = away(table);
+            let blocking = unavailable_daemons(table);
             return Readiness { status: if blocking.is_empty() { "ready" } else { "degraded" }, blocking };
         }
         Phase::Starting => "starting",
@@ -94,18 +94,18 @@ pub fn readiness(phase: Phase, table: &Table) -> Readiness {
     Readiness { status, blocking }
 }
 
-/// Like [`readiness`], for a node that only keeps a copy. Its gateway uses the workers of the serving node. It does not matter whether the serving
-/// node accepts clients itself. `takes_clients`: the cluster daemon allows this node to accept clients.
+/// Like [`readiness`], for a follower. Its gateway uses the workers of the serving node. It does not matter whether the serving
+/// node accepts clients itself. `accepts_clients`: the cluster daemon allows this node to accept clients.
 #[must_use]
-pub fn readiness_of_copy(takes_clients: bool, table: &Table) -> Readiness {
+pub fn follower_readiness(accepts_clients: bool, table: &Table) -> Readiness {
     let mut blocking: Vec<Blocking> = Vec::new();
-    for daemon in Daemon::ALL.into_iter().filter(|daemon| required(*daemon)) {
-        let works_here = matches!(daemon, Daemon::Gateway | Daemon::Cluster);
-        let rows = table.everywhere(daemon).filter(|(place, _)| place.is_here() == works_here).map(|(_, row)| row.state);
+    for daemon in Daemon::ALL.into_iter().filter(|daemon| is_required(*daemon)) {
+        let runs_locally = matches!(daemon, Daemon::Gateway | Daemon::Cluster);
+        let states = table.rows_on_all_nodes(daemon).filter(|(location, _)| location.is_local() == runs_locally).map(|(_, row)| row.state);
         // The processes of an unresponsive node have the state `Suspect`.
-        blocking.extend(missing(daemon, rows, |state| is_gone(state) || (!works_here && state == RowState::Suspect)));
+        blocking.extend(blocking_if_all_down(daemon, states, |state| is_down(state) || (!runs_locally && state == RowState::Suspect)));
     }
-    if blocking.is_empty() && !takes_clients {
+    if blocking.is_empty() && !accepts_clients {
         blocking.push(Blocking {
             component: Daemon::Gateway.to_string(),
             state: "takes no clients: no node that serves delivers to it now, or the disk of this node is too slow".into(),
@@ -116,36 +116,40 @@ pub fn readiness_of_copy(takes_clients: bool, table: &Table) -> Readiness {
 
 /// Returns the required daemons that are unavailable: an operator has stopped them, or they will not restart at once. A daemon that is restarting is
 /// not included.
-fn away(table: &Table) -> Vec<Blocking> {
-    let needed = Daemon::ALL.into_iter().filter(|daemon| table.admitted && required(*daemon));
-    needed.filter_map(|daemon| missing(daemon, table.instances_of(daemon).map(|row| row.state), is_gone)).collect()
+fn unavailable_daemons(table: &Table) -> Vec<Blocking> {
+    let required_daemons = Daemon::ALL.into_iter().filter(|daemon| table.admitted && is_required(*daemon));
+    required_daemons.filter_map(|daemon| blocking_if_all_down(daemon, table.instances_of(daemon).map(|row| row.state), is_down)).collect()
 }
 
-fn is_gone(state: RowState) -> bool {
+fn is_down(state: RowState) -> bool {
     matches!(state, RowState::Down | RowState::Exited | RowState::Backoff | RowState::Failed | RowState::Blocked | RowState::Stuck)
 }
 
 /// Reports the daemon as blocking if all its processes are gone.
-fn missing(daemon: Daemon, rows: impl Iterator<Item = RowState>, gone: impl Fn(RowState) -> bool) -> Option<Blocking> {
-    let mut first = None;
-    for state in rows {
-        if !gone(state) {
+fn blocking_if_all_down(
+    daemon: Daemon,
+    states: impl Iterator<Item = RowState>,
+    is_unavailable: impl Fn(RowState) -> bool,
+) -> Option<Blocking> {
+    let mut first_state = None;
+    for state in states {
+        if !is_unavailable(state) {
             return None;
         }
-        first.get_or_insert(state);
+        first_state.get_or_insert(state);
     }
-    Some(Blocking { component: daemon.to_string(), state: state_name(first.unwrap_or(RowState::Down)) })
+    Some(Blocking { component: daemon.to_string(), state: state_name(first_state.unwrap_or(RowState::Down)) })
 }
 
 impl Readiness {
     /// Returns the answer while the cluster daemon has a problem. When the disk is full, logins, reads and deletions still work, so the node stays
     /// ready.
-    pub fn without(lack: Lack) -> Self {
-        let (status, why) = match lack {
-            Lack::Room(why) => ("ready", why),
-            Lack::Clients(why) => ("degraded", why),
+    pub fn from_problem(problem: ClusterProblem) -> Self {
+        let (status, reason) = match problem {
+            ClusterProblem::DiskFull(reason) => ("ready", reason),
+            ClusterProblem::NotServing(reason) => ("degraded", reason),
         };
-        Self { status, blocking: vec![Blocking { component: Daemon::Cluster.to_string(), state: why }] }
+        Self { status, blocking: vec![Blocking { component: Daemon::Cluster.to_string(), state: reason }] }
     }
 }
 
@@ -172,18 +176,18 @@ mod tests {
     }
 
     #[test]
-    fn a_stop_is_not_taken_back() {
-        let gate = Gate::default();
-        assert_eq!(gate.phase(), Phase::Starting);
-        gate.open();
-        assert_eq!(gate.phase(), Phase::Open);
-        gate.quiesce();
-        gate.open();
-        assert_eq!(gate.phase(), Phase::Quiescing);
+    fn gate_cannot_reopen_after_quiesce() {
+        let admission_gate = AdmissionGate::default();
+        assert_eq!(admission_gate.phase(), Phase::Starting);
+        admission_gate.open();
+        assert_eq!(admission_gate.phase(), Phase::Open);
+        admission_gate.quiesce();
+        admission_gate.open();
+        assert_eq!(admission_gate.phase(), Phase::Quiescing);
     }
 
     #[test]
-    fn names_what_blocks() {
+    fn readiness_lists_blocking_components() {
         let starting = readiness(Phase::Starting, &table(pb::State::Backoff));
         assert_eq!(starting.status, "starting");
         assert_eq!(starting.blocking, [Blocking { component: "worker.user@0".into(), state: "backoff".into() }]);
@@ -192,52 +196,52 @@ mod tests {
     }
 
     #[test]
-    fn a_node_without_a_daemon_that_clients_need_is_degraded() {
+    fn missing_required_daemon_degrades_the_node() {
         let worker = |state| readiness(Phase::Open, &table(state));
         let failed = worker(pb::State::Failed);
         assert_eq!(
             (failed.status, failed.blocking),
             ("degraded", vec![Blocking { component: "worker.user".into(), state: "failed".into() }])
         );
-        for passing in [pb::State::Starting, pb::State::Degraded, pb::State::Suspect, pb::State::Draining] {
-            assert_eq!(worker(passing).status, "ready", "{passing:?}");
+        for transient in [pb::State::Starting, pb::State::Degraded, pb::State::Suspect, pb::State::Draining] {
+            assert_eq!(worker(transient).status, "ready", "{transient:?}");
         }
         // A daemon that an operator has stopped has no row. The plugin host is not required.
-        let left = |gone: &str| {
+        let without_daemon = |stopped: &str| {
             let row = |daemon: Daemon| pb::Instance { name: format!("{daemon}@0"), state: pb::State::Ready.into(), ..Default::default() };
-            let instances = Daemon::ALL.map(row).into_iter().filter(|row| !row.name.starts_with(gone)).collect();
+            let instances = Daemon::ALL.map(row).into_iter().filter(|row| !row.name.starts_with(stopped)).collect();
             readiness(Phase::Open, &pb::Table { epoch: 1, node_id: 1, admitted: true, instances, ..Default::default() }.into())
         };
-        assert_eq!((left("gateway").status, left("gateway").blocking[0].state.as_str()), ("degraded", "down"));
-        assert_eq!(left("plugin-host").status, "ready");
+        assert_eq!((without_daemon("gateway").status, without_daemon("gateway").blocking[0].state.as_str()), ("degraded", "down"));
+        assert_eq!(without_daemon("plugin-host").status, "ready");
     }
 
     #[test]
-    fn a_copy_is_ready_while_it_takes_clients_whatever_the_node_that_serves_lacks() {
+    fn follower_readiness_needs_local_gateway_and_remote_workers() {
         use wk_proto::cluster::v1::ClusterTable;
         let row =
             |name: &str, state: pb::State| pb::Instance { name: name.into(), incarnation: 7, state: state.into(), ..Default::default() };
-        let copy = |gateway: pb::State, theirs: &[(&str, pb::State)], takes_clients| {
-            let own = vec![row("cluster@0", pb::State::Ready), row("gateway@0", gateway), row("api@0", pb::State::Ready)];
-            let own = pb::Table { epoch: 1, node_id: 2, admitted: true, instances: own, ..Default::default() };
+        let follower = |gateway: pb::State, remote_states: &[(&str, pb::State)], accepts_clients| {
+            let local = vec![row("cluster@0", pb::State::Ready), row("gateway@0", gateway), row("api@0", pb::State::Ready)];
+            let local = pb::Table { epoch: 1, node_id: 2, admitted: true, instances: local, ..Default::default() };
             let names = ["api@0", "gateway@0", "worker.channel@0", "worker.push@0", "worker.user@0"];
-            let state = |name: &str| theirs.iter().find(|(other, _)| *other == name).map_or(pb::State::Ready, |(_, state)| *state);
+            let state = |name: &str| remote_states.iter().find(|(other, _)| *other == name).map_or(pb::State::Ready, |(_, state)| *state);
             let serving =
                 pb::Table { epoch: 1, node_id: 1, instances: names.map(|name| row(name, state(name))).to_vec(), ..Default::default() };
             let cluster = ClusterTable { epoch: 1, nodes: vec![serving], ..Default::default() };
-            let said = readiness_of_copy(takes_clients, &Table::merged(own, cluster, &Table::default()));
-            (said.status, said.blocking.into_iter().map(|one| one.component).collect::<Vec<_>>().join(" "))
+            let result = follower_readiness(accepts_clients, &Table::merged(local, cluster, &Table::default()));
+            (result.status, result.blocking.into_iter().map(|entry| entry.component).collect::<Vec<_>>().join(" "))
         };
         let ready = pb::State::Ready;
-        assert_eq!(copy(ready, &[], true), ("ready", String::new()));
+        assert_eq!(follower(ready, &[], true), ("ready", String::new()));
         assert_eq!(
-            copy(ready, &[("gateway@0", pb::State::Failed)], true),
+            follower(ready, &[("gateway@0", pb::State::Failed)], true),
             ("ready", String::new()),
             "only the clients of the other node are affected"
         );
-        assert_eq!(copy(pb::State::Failed, &[], true), ("degraded", "gateway".into()));
-        assert_eq!(copy(ready, &[("worker.channel@0", pb::State::Failed)], true), ("degraded", "worker.channel".into()));
-        assert_eq!(copy(ready, &[("worker.user@0", pb::State::Suspect)], true).0, "degraded", "the node that serves is not heard");
-        assert_eq!(copy(ready, &[], false), ("degraded", "gateway".into()));
+        assert_eq!(follower(pb::State::Failed, &[], true), ("degraded", "gateway".into()));
+        assert_eq!(follower(ready, &[("worker.channel@0", pb::State::Failed)], true), ("degraded", "worker.channel".into()));
+        assert_eq!(follower(ready, &[("worker.user@0", pb::State::Suspect)], true).0, "degraded", "the node that serves is not heard");
+        assert_eq!(follower(ready, &[], false), ("degraded", "gateway".into()));
     }
 }

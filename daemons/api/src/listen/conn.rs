@@ -1,4 +1,4 @@
-//! A connection with its timeouts and its *place*: its slot within the connection limit of the port.
+//! A connection with its timeouts and its slot within the connection limit of the port.
 
 use std::io;
 use std::pin::Pin;
@@ -11,113 +11,121 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, Sleep, sleep};
 use wk_telemetry::IntGauge;
 
-use super::places::{Place, Taken};
-use super::{Silent, Timeouts};
-use crate::limits::{ANSWER_PAUSE_MAX, CONNECTION_BUSY_MAX, FIRST_BYTES_MAX, HEAD_BYTES_USUAL, HEAD_WITHIN};
+use super::connection_limit::{ConnSlot, ConnState};
+use super::{SilentConnGuard, Timeouts};
+use crate::limits::{BUSY_CONNECTION_TIMEOUT, FIRST_BYTE_TIMEOUT, HEAD_TIMEOUT, SMALL_HEAD_BYTES_MAX, WRITE_STALL_TIMEOUT};
 
-/// A socket. Reads fail when the connection is idle for longer than its port allows, when the head of a request takes longer than [`HEAD_WITHIN`], and
-/// when another connection needs its place. Writes fail when the client reads nothing for [`ANSWER_PAUSE_MAX`], and when the download of an answer
+/// A socket. Reads fail when the connection is idle for longer than its port allows, when the head of a request takes longer than [`HEAD_TIMEOUT`], and
+/// when another connection needs its slot. Writes fail when the client reads nothing for [`WRITE_STALL_TIMEOUT`], and when the download of an answer
 /// takes longer than the port allows.
 pub(super) struct Conn {
     stream: TcpStream,
-    /// Timer that first waits for the first byte ([`FIRST_BYTES_MAX`]), and then for the idle timeout.
-    idle: Pin<Box<Sleep>>,
+    /// Timer that first waits for the first byte ([`FIRST_BYTE_TIMEOUT`]), and then for the idle timeout.
+    timer: Pin<Box<Sleep>>,
     timeouts: Timeouts,
-    /// Number of the answer that is being written, and its deadline.
-    answer: Option<(u64, Instant)>,
+    /// Id of the response that is being written, and its deadline.
+    response_deadline: Option<(u64, Instant)>,
     /// State of a request whose head is not complete yet.
-    head: Option<Head>,
-    connections: IntGauge,
-    silent: Option<Silent>,
-    taken: Taken,
+    partial_head: Option<PartialHead>,
+    connection_gauge: IntGauge,
+    silent_guard: Option<SilentConnGuard>,
+    slot: ConnSlot,
 }
 
-struct Head {
-    until: Instant,
+struct PartialHead {
+    deadline: Instant,
     bytes: usize,
-    /// Permit for a large head.
-    large: Option<OwnedSemaphorePermit>,
+    large_permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Conn {
-    pub(super) fn new(stream: TcpStream, taken: Taken, connections: IntGauge, timeouts: Timeouts, silent: Silent) -> Self {
-        connections.inc();
+    pub(super) fn new(
+        stream: TcpStream,
+        slot: ConnSlot,
+        connection_gauge: IntGauge,
+        timeouts: Timeouts,
+        silent_guard: SilentConnGuard,
+    ) -> Self {
+        connection_gauge.inc();
         Self {
             stream,
-            idle: Box::pin(sleep(FIRST_BYTES_MAX)),
+            timer: Box::pin(sleep(FIRST_BYTE_TIMEOUT)),
             timeouts,
-            answer: None,
-            head: None,
-            connections,
-            silent: Some(silent),
-            taken,
+            response_deadline: None,
+            partial_head: None,
+            connection_gauge,
+            silent_guard: Some(silent_guard),
+            slot,
         }
     }
 
-    pub(super) fn place(&self) -> &Arc<Place> {
-        &self.taken.place
+    pub(super) fn state(&self) -> &Arc<ConnState> {
+        &self.slot.state
     }
 
-    fn alive(&mut self) {
-        self.taken.place.set_blocked(false);
-        let idle = Instant::now() + if self.taken.place.is_answered() { CONNECTION_BUSY_MAX } else { self.timeouts.idle };
-        self.idle.as_mut().reset(self.head.as_ref().map_or(idle, |head| head.until.min(idle)));
+    fn reset_timer(&mut self) {
+        self.slot.state.set_write_blocked(false);
+        let idle_deadline = Instant::now() + if self.slot.state.has_request() { BUSY_CONNECTION_TIMEOUT } else { self.timeouts.idle };
+        self.timer
+            .as_mut()
+            .reset(self.partial_head.as_ref().map_or(idle_deadline, |partial_head| partial_head.deadline.min(idle_deadline)));
     }
 
     /// Handles the result of a write.
     fn poll_written(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
-        let until = self.answer_until();
-        if until.is_some_and(|until| until <= Instant::now()) {
+        let deadline = self.write_deadline();
+        if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         if written.is_ready() {
-            self.head = None;
-            self.alive();
+            self.partial_head = None;
+            self.reset_timer();
             return written;
         }
-        if !self.taken.place.set_blocked(true) {
-            let pause = Instant::now() + ANSWER_PAUSE_MAX;
-            self.idle.as_mut().reset(until.map_or(pause, |until| until.min(pause)));
+        if !self.slot.state.set_write_blocked(true) {
+            let stall_deadline = Instant::now() + WRITE_STALL_TIMEOUT;
+            self.timer.as_mut().reset(deadline.map_or(stall_deadline, |deadline| deadline.min(stall_deadline)));
         }
-        self.poll_end(cx).map(Err)
+        self.poll_abort(cx).map(Err)
     }
 
     /// Returns the deadline of the answer that is being written. It is counted from the answer's first write.
-    fn answer_until(&mut self) -> Option<Instant> {
-        let (within, number) = (self.timeouts.answer?, self.taken.place.answer());
-        let known = self.answer.filter(|(answer, _)| *answer == number);
-        let (_, until) = *self.answer.insert(known.unwrap_or_else(|| (number, Instant::now() + within)));
-        Some(until)
+    fn write_deadline(&mut self) -> Option<Instant> {
+        let (timeout, response_id) = (self.timeouts.response?, self.slot.state.response_id());
+        let current = self.response_deadline.filter(|(id, _)| *id == response_id);
+        let (_, deadline) = *self.response_deadline.insert(current.unwrap_or_else(|| (response_id, Instant::now() + timeout)));
+        Some(deadline)
     }
 
     /// Counts received bytes. False: there are too many large heads.
-    fn came(&mut self, bytes: usize) -> bool {
-        if self.taken.place.is_answered() {
-            self.head = None;
+    fn on_read(&mut self, bytes: usize) -> bool {
+        if self.slot.state.has_request() {
+            self.partial_head = None;
             return true;
         }
-        let head = self.head.get_or_insert_with(|| Head { until: Instant::now() + HEAD_WITHIN, bytes: 0, large: None });
-        head.bytes += bytes;
-        if head.bytes > HEAD_BYTES_USUAL && head.large.is_none() {
-            head.large = self.taken.place.large_head();
-            return head.large.is_some();
+        let partial_head =
+            self.partial_head.get_or_insert_with(|| PartialHead { deadline: Instant::now() + HEAD_TIMEOUT, bytes: 0, large_permit: None });
+        partial_head.bytes += bytes;
+        if partial_head.bytes > SMALL_HEAD_BYTES_MAX && partial_head.large_permit.is_none() {
+            partial_head.large_permit = self.slot.state.try_large_head_permit();
+            return partial_head.large_permit.is_some();
         }
         true
     }
 
     /// Returns the reason if the connection has to end now.
-    fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
-        if self.taken.place.must_end(cx.waker()) {
+    fn poll_abort(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
+        if self.slot.state.check_evicted(cx.waker()) {
             return Poll::Ready(io::ErrorKind::ConnectionAborted.into());
         }
-        while self.idle.as_mut().poll(cx).is_ready() {
-            let is_over = self.silent.take().is_none() && (self.head.is_none() || !self.taken.place.is_answered());
-            if is_over {
+        while self.timer.as_mut().poll(cx).is_ready() {
+            let is_timed_out = self.silent_guard.take().is_none() && (self.partial_head.is_none() || !self.slot.state.has_request());
+            if is_timed_out {
                 return Poll::Ready(io::ErrorKind::TimedOut.into());
             }
             // The head was complete, or the idle timeout has not passed yet.
-            self.head = None;
-            self.alive();
+            self.partial_head = None;
+            self.reset_timer();
         }
         Poll::Pending
     }
@@ -125,24 +133,24 @@ impl Conn {
 
 impl Drop for Conn {
     fn drop(&mut self) {
-        self.connections.dec();
+        self.connection_gauge.dec();
     }
 }
 
 impl AsyncRead for Conn {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
-        let before = buf.filled().len();
+        let filled_before = buf.filled().len();
         match Pin::new(&mut this.stream).poll_read(cx, buf) {
             Poll::Ready(result) => {
-                this.silent = None;
-                if !this.came(buf.filled().len() - before) {
+                this.silent_guard = None;
+                if !this.on_read(buf.filled().len() - filled_before) {
                     return Poll::Ready(Err(io::ErrorKind::OutOfMemory.into()));
                 }
-                this.alive();
+                this.reset_timer();
                 Poll::Ready(result)
             }
-            Poll::Pending => this.poll_end(cx).map(Err),
+            Poll::Pending => this.poll_abort(cx).map(Err),
         }
     }
 }

@@ -20,70 +20,70 @@ use tokio::io::copy_bidirectional;
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
-use wk_business::client::Peer;
+use wk_business::client_info::PeerAddr;
 use wk_business::error::ApiError;
 use wk_business::limits::REQUESTS_MAX;
-use wk_business::metrics::{ApiMetrics, Bound};
-use wk_business::sending::fresh_number;
+use wk_business::metrics::{ApiMetrics, UnavailableReason};
+use wk_business::sending::new_client_msg_no;
 use wk_rpc::backoff::Backoff;
 use wk_rpc::{Row, TableWatch};
 use wk_types::NodeId;
 
 use super::Port;
-use super::again::{is_numbered, is_repeatable};
-use super::headers::{NOT_TAKEN, end_to_end, outward};
-use super::line::{Connector, Lead};
-use super::upload::{Kept, Upload};
+use super::headers::{UNPROCESSED_HEADER, prepare_request, strip_hop_by_hop};
+use super::replay_body::{ReplayBody, Upload};
+use super::retry::{is_idempotent, needs_client_msg_no};
+use super::upstream::{Connector, Upstream};
 use crate::limits::{
-    CLIENT_BODY_BYTES_MAX, CLIENT_PATIENCE, PASSED_AGAIN_MAX, PASSED_BODIES_KEPT_KIB, PASSED_BODY_WAIT, PASSED_CLIENT_REQUESTS,
-    PASSED_CLIENT_UPLOADS, PASSED_IDLE, PASSED_IDLE_TIME,
+    CLIENT_BODY_BYTES_MAX, CLIENT_PERMIT_TIMEOUT, PROXY_CLIENT_REQUESTS_MAX, PROXY_CLIENT_UPLOADS_MAX, PROXY_IDLE_CONNS_MAX,
+    PROXY_IDLE_TIMEOUT, PROXY_RETRIES_MAX, READ_AHEAD_TIMEOUT, REPLAY_BUDGET_KIB,
 };
 
-const NO_NODE: &str = "暂无节点提供服务，请稍后重试！ No node of the cluster serves now, nothing was done. Another one takes over within seconds: send the \
+const NO_SERVING_NODE: &str = "暂无节点提供服务，请稍后重试！ No node of the cluster serves now, nothing was done. Another one takes over within seconds: send the \
                        request again. If none does, `wkctl nodes` says why";
-const UNKNOWN: &str = "服务节点中断，结果未知！ The node that serves was lost before it answered, so the request may have been carried out or not. Look \
+const OUTCOME_UNKNOWN: &str = "服务节点中断，结果未知！ The node that serves was lost before it answered, so the request may have been carried out or not. Look \
                        whether it was, and send it again if it was not";
-const LEFT: &str = "the rest of the body did not come";
+const BODY_INCOMPLETE: &str = "the rest of the body did not come";
 
-/// Passes requests to the node that serves. Cheap to clone.
+/// Forwards requests to the serving node. Cheap to clone.
 #[derive(Clone)]
 pub struct Proxy {
-    lead: watch::Sender<Lead>,
+    upstream: watch::Sender<Upstream>,
     client: Client<Connector, Upload>,
     /// Permits for requests in flight.
-    requests: Arc<Semaphore>,
+    request_permits: Arc<Semaphore>,
     /// Separate permits for requests whose body is still arriving, so that slow senders delay only each other. Set only for clients.
-    uploads: Option<Arc<Semaphore>>,
-    /// Permits for the memory of bodies.
-    bodies_kib: Arc<Semaphore>,
+    upload_permits: Option<Arc<Semaphore>>,
+    /// Permits for the memory of buffered bodies.
+    replay_budget_kib: Arc<Semaphore>,
     metrics: ApiMetrics,
     /// Cancelled when this process ends.
-    ending: CancellationToken,
+    shutdown: CancellationToken,
 }
 
 impl std::fmt::Debug for Proxy {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Proxy").field("lead", &self.lead).finish_non_exhaustive()
+        f.debug_struct("Proxy").field("upstream", &self.upstream).finish_non_exhaustive()
     }
 }
 
-fn permits(count: usize) -> Arc<Semaphore> {
+fn new_semaphore(count: usize) -> Arc<Semaphore> {
     Arc::new(Semaphore::new(count))
 }
 
 /// Reason why there is no answer.
-enum Lost {
+enum SendError {
     /// The other side has not received the request.
     NotSent,
     /// The request may have been carried out.
-    Unknown,
+    OutcomeUnknown,
 }
 
-/// A request that is being passed on.
-struct Asked {
+/// A request that is being forwarded.
+struct ProxyRequest {
     port: Port,
     head: Parts,
-    body: Kept,
+    body: ReplayBody,
     /// The client's connection, if the request asks for another protocol.
     upgrade: Option<OnUpgrade>,
 }
@@ -92,139 +92,139 @@ impl Proxy {
     /// Creates a proxy that knows no node yet.
     #[must_use]
     pub fn new(metrics: ApiMetrics) -> Self {
-        let lead = watch::channel(Lead::default()).0;
+        let upstream = watch::channel(Upstream::default()).0;
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(PASSED_IDLE_TIME)
-            .pool_max_idle_per_host(PASSED_IDLE)
-            .build(Connector(lead.subscribe()));
-        let (requests, bodies_kib) = (permits(REQUESTS_MAX), permits(PASSED_BODIES_KEPT_KIB));
-        Self { lead, client, requests, uploads: None, bodies_kib, metrics, ending: CancellationToken::new() }
+            .pool_idle_timeout(PROXY_IDLE_TIMEOUT)
+            .pool_max_idle_per_host(PROXY_IDLE_CONNS_MAX)
+            .build(Connector(upstream.subscribe()));
+        let (request_permits, replay_budget_kib) = (new_semaphore(REQUESTS_MAX), new_semaphore(REPLAY_BUDGET_KIB));
+        Self { upstream, client, request_permits, upload_permits: None, replay_budget_kib, metrics, shutdown: CancellationToken::new() }
     }
 
     /// Returns a proxy for the requests of clients. It has its own limits, so that clients cannot use up those of backends. Requests share a
     /// few connections, and wait for them.
     #[must_use]
-    pub fn of_clients(&self) -> Self {
-        let (requests, uploads) = (permits(PASSED_CLIENT_REQUESTS), Some(permits(PASSED_CLIENT_UPLOADS)));
-        Self { requests, uploads, bodies_kib: permits(PASSED_BODIES_KEPT_KIB), ..self.clone() }
+    pub fn for_clients(&self) -> Self {
+        let (request_permits, upload_permits) = (new_semaphore(PROXY_CLIENT_REQUESTS_MAX), Some(new_semaphore(PROXY_CLIENT_UPLOADS_MAX)));
+        Self { request_permits, upload_permits, replay_budget_kib: new_semaphore(REPLAY_BUDGET_KIB), ..self.clone() }
     }
 
     /// Tracks which node is the serving node. Never returns.
     ///
     /// # Cancel safety
     /// After a cancellation the last node stays in use.
-    pub async fn follow(&self, mut table: TableWatch) -> Infallible {
-        let mut now = table.get();
+    pub async fn track_upstream(&self, mut table: TableWatch) -> Infallible {
+        let mut current = table.get();
         loop {
-            self.lead.send_if_modified(|lead| lead.follow(Lead::in_table(&now)));
-            now = table.changed().await;
+            self.upstream.send_if_modified(|upstream| upstream.update(Upstream::find_in_table(&current)));
+            current = table.changed().await;
         }
     }
 
     /// Sends waiting requests to the api of this node, because it serves now.
-    pub fn stay(&self, own: &Row) {
-        self.lead.send_if_modified(|lead| lead.follow(Some((NodeId(0), own))));
+    pub fn switch_to_local(&self, local_api: &Row) {
+        self.upstream.send_if_modified(|upstream| upstream.update(Some((NodeId(0), local_api))));
     }
 
     /// Answers waiting requests now, because this process ends.
-    pub fn leave(&self) {
-        self.ending.cancel();
+    pub fn shut_down(&self) {
+        self.shutdown.cancel();
     }
 
-    /// Returns the answer of the node that serves. `patience`: time to wait for a node that accepts the request.
-    pub async fn pass(&self, port: Port, request: Request, patience: Duration) -> Response {
-        let asked = Asked::new(port, request, &self.bodies_kib);
-        let Some(_turn) = self.permit(&asked.body).await else {
-            self.metrics.refused(Bound::Requests);
+    /// Returns the response of the serving node. `wait_timeout`: time to wait for a node that accepts the request.
+    pub async fn forward(&self, port: Port, request: Request, wait_timeout: Duration) -> Response {
+        let proxied = ProxyRequest::new(port, request, &self.replay_budget_kib);
+        let Some(_permit) = self.acquire_permit(&proxied.body).await else {
+            self.metrics.count_unavailable(UnavailableReason::RequestLimit);
             return ApiError::Unavailable("too many requests").into_response();
         };
-        let mut until = Instant::now() + patience;
-        let mut repeated = 0;
-        let mut pause = Backoff::default();
+        let mut deadline = Instant::now() + wait_timeout;
+        let mut retries = 0;
+        let mut backoff = Backoff::default();
         loop {
-            let lost = match self.ask(&asked, until).await {
-                Ok(answer) if answer.headers().contains_key(NOT_TAKEN) && asked.body.is_whole() => Lost::NotSent,
-                Ok(answer) => return asked.answer(answer),
-                Err(lost) => lost,
+            let failure = match self.try_send(&proxied, deadline).await {
+                Ok(response) if response.headers().contains_key(UNPROCESSED_HEADER) && proxied.body.is_replayable() => SendError::NotSent,
+                Ok(response) => return proxied.into_client_response(response),
+                Err(failure) => failure,
             };
-            match lost {
-                _ if asked.body.is_broken() => return ApiError::text(LEFT).into_response(),
-                Lost::NotSent => {}
-                Lost::Unknown if asked.may_repeat() && repeated < PASSED_AGAIN_MAX => {
+            match failure {
+                _ if proxied.body.is_aborted() => return ApiError::bad_request(BODY_INCOMPLETE).into_response(),
+                SendError::NotSent => {}
+                SendError::OutcomeUnknown if proxied.can_retry() && retries < PROXY_RETRIES_MAX => {
                     // The timeout starts again for the next node.
-                    (until, repeated) = (Instant::now() + patience, repeated + 1);
-                    self.metrics.passed_again.inc();
+                    (deadline, retries) = (Instant::now() + wait_timeout, retries + 1);
+                    self.metrics.forward_retries.inc();
                 }
-                Lost::Unknown => return ApiError::Unknown(UNKNOWN).into_response(),
+                SendError::OutcomeUnknown => return ApiError::OutcomeUnknown(OUTCOME_UNKNOWN).into_response(),
             }
             // Cancel-safe: both only wait.
             tokio::select! {
-                () = sleep(pause.pause()) => {}
-                () = self.late(until) => break,
+                () = sleep(backoff.next_delay()) => {}
+                () = self.sleep_or_shutdown(deadline) => break,
             }
         }
-        if repeated == 0 { ApiError::Unavailable(NO_NODE) } else { ApiError::Unknown(UNKNOWN) }.into_response()
+        if retries == 0 { ApiError::Unavailable(NO_SERVING_NODE) } else { ApiError::OutcomeUnknown(OUTCOME_UNKNOWN) }.into_response()
     }
 
     /// Returns the permit to forward a request. Only requests of clients wait for it.
-    async fn permit(&self, body: &Kept) -> Option<SemaphorePermit<'_>> {
-        let Some(uploads) = &self.uploads else { return self.requests.try_acquire().ok() };
-        let is_complete = timeout(PASSED_BODY_WAIT, body.read_ahead(CLIENT_BODY_BYTES_MAX)).await == Ok(true);
-        let permits = if is_complete { &self.requests } else { uploads };
-        timeout(CLIENT_PATIENCE, permits.acquire()).await.ok()?.ok()
+    async fn acquire_permit(&self, body: &ReplayBody) -> Option<SemaphorePermit<'_>> {
+        let Some(upload_permits) = &self.upload_permits else { return self.request_permits.try_acquire().ok() };
+        let is_complete = timeout(READ_AHEAD_TIMEOUT, body.read_ahead(CLIENT_BODY_BYTES_MAX)).await == Ok(true);
+        let permits = if is_complete { &self.request_permits } else { upload_permits };
+        timeout(CLIENT_PERMIT_TIMEOUT, permits.acquire()).await.ok()?.ok()
     }
 
-    /// Returns at `until`, or when this process ends.
-    async fn late(&self, until: Instant) {
-        drop(timeout_at(until, self.ending.cancelled()).await);
+    /// Returns at `deadline`, or when this process ends.
+    async fn sleep_or_shutdown(&self, deadline: Instant) {
+        drop(timeout_at(deadline, self.shutdown.cancelled()).await);
     }
 
     /// Sends the request as soon as a node serves.
-    async fn ask(&self, asked: &Asked, until: Instant) -> Result<Response<Incoming>, Lost> {
-        let mut lead = self.lead.subscribe();
-        let known = async { lead.wait_for(|lead| lead.host(asked.port).is_some()).await.ok()?.host(asked.port) };
+    async fn try_send(&self, proxied: &ProxyRequest, deadline: Instant) -> Result<Response<Incoming>, SendError> {
+        let mut upstream = self.upstream.subscribe();
+        let upstream_host = async { upstream.wait_for(|upstream| upstream.host(proxied.port).is_some()).await.ok()?.host(proxied.port) };
         // Cancel-safe: both only wait.
         let host = tokio::select! {
-            host = known => host,
-            () = self.late(until) => None,
+            host = upstream_host => host,
+            () = self.sleep_or_shutdown(deadline) => None,
         };
-        let mut request = asked.request(&host.ok_or(Lost::NotSent)?);
+        let mut request = proxied.to_http(&host.ok_or(SendError::NotSent)?);
         let mut connection = capture_connection(&mut request);
         let connected = async { drop(connection.wait_for_connection_metadata().await) };
-        let late = async {
+        let timed_out = async {
             // Once there is a connection, the request may have been sent, so the timeout no longer applies. `biased` decides if both happen at once.
             tokio::select! {
                 biased;
                 () = connected => std::future::pending().await,
-                () = self.late(until) => {}
+                () = self.sleep_or_shutdown(deadline) => {}
             }
         };
         // Cancel-safe: without a connection nothing was sent.
         tokio::select! {
-            answer = self.client.request(request) => answer.map_err(|err| lost(&err)),
-            () = late => Err(Lost::NotSent),
+            response = self.client.request(request) => response.map_err(|err| classify_error(&err)),
+            () = timed_out => Err(SendError::NotSent),
         }
     }
 }
 
-impl Asked {
-    fn new(port: Port, request: Request, rooms: &Arc<Semaphore>) -> Self {
+impl ProxyRequest {
+    fn new(port: Port, request: Request, budget_kib: &Arc<Semaphore>) -> Self {
         let (mut head, body) = request.into_parts();
-        let client = head.extensions.get().map_or(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)), |ConnectInfo(Peer(client))| *client);
-        let number = if is_numbered(&head.method, head.uri.path()) { fresh_number() } else { String::new() };
-        let upgrade = outward(&mut head.headers, client, &number).and_then(|_| head.extensions.remove());
-        Self { port, head, body: Kept::new(body, rooms), upgrade }
+        let client = head.extensions.get().map_or(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)), |ConnectInfo(PeerAddr(client))| *client);
+        let client_msg_no = if needs_client_msg_no(&head.method, head.uri.path()) { new_client_msg_no() } else { String::new() };
+        let upgrade = prepare_request(&mut head.headers, client, &client_msg_no).and_then(|_| head.extensions.remove());
+        Self { port, head, body: ReplayBody::new(body, budget_kib), upgrade }
     }
 
-    fn may_repeat(&self) -> bool {
-        self.body.is_whole() && is_repeatable(&self.head.method, self.head.uri.path())
+    fn can_retry(&self) -> bool {
+        self.body.is_replayable() && is_idempotent(&self.head.method, self.head.uri.path())
     }
 
-    fn request(&self, host: &str) -> hyper::Request<Upload> {
+    fn to_http(&self, host: &str) -> hyper::Request<Upload> {
         let path = self.head.uri.path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"));
         let uri = Uri::builder().scheme(Scheme::HTTP).authority(host).path_and_query(path).build();
-        let mut request = hyper::Request::new(self.body.send());
+        let mut request = hyper::Request::new(self.body.start_upload());
         *request.method_mut() = self.head.method.clone();
         *request.uri_mut() = uri.expect("host and path are valid");
         *request.version_mut() = Version::HTTP_11;
@@ -233,34 +233,34 @@ impl Asked {
     }
 
     /// Builds the answer for the client.
-    fn answer(self, mut answer: Response<Incoming>) -> Response {
-        let protocol = end_to_end(answer.headers_mut());
-        answer.headers_mut().remove(NOT_TAKEN);
-        if answer.status() == StatusCode::SWITCHING_PROTOCOLS
+    fn into_client_response(self, mut response: Response<Incoming>) -> Response {
+        let protocol = strip_hop_by_hop(response.headers_mut());
+        response.headers_mut().remove(UNPROCESSED_HEADER);
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS
             && let (Some(protocol), Some(client)) = (protocol, self.upgrade)
         {
             // The relay ends when either side closes the connection, and when another node serves.
-            drop(tokio::spawn(relay(client, hyper::upgrade::on(&mut answer))));
-            answer.headers_mut().insert(header::CONNECTION, header::HeaderValue::from_static("upgrade"));
-            answer.headers_mut().insert(header::UPGRADE, protocol);
+            drop(tokio::spawn(relay_upgraded(client, hyper::upgrade::on(&mut response))));
+            response.headers_mut().insert(header::CONNECTION, header::HeaderValue::from_static("upgrade"));
+            response.headers_mut().insert(header::UPGRADE, protocol);
         }
         // A client that was refused must not keep a connection between the nodes by never finishing its body.
-        answer.map(|body| if self.port == Port::Clients { Body::new(self.body.end_with(body)) } else { Body::new(body) })
+        response.map(|body| if self.port == Port::Clients { Body::new(self.body.bind_to_response(body)) } else { Body::new(body) })
     }
 }
 
 /// Relays the bytes of another protocol between client and node.
-async fn relay(client: OnUpgrade, node: OnUpgrade) {
+async fn relay_upgraded(client: OnUpgrade, node: OnUpgrade) {
     if let Ok((client, node)) = tokio::try_join!(client, node) {
-        let ended = copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(node)).await;
-        tracing::debug!(?ended, "a connection with another protocol ended");
+        let result = copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(node)).await;
+        tracing::debug!(?result, "a connection with another protocol ended");
     }
 }
 
 /// Tells whether a failed request may have been carried out.
-fn lost(err: &Error) -> Lost {
+fn classify_error(err: &Error) -> SendError {
     let cause = std::error::Error::source(err).and_then(|cause| cause.downcast_ref::<hyper::Error>());
     tracing::debug!(%err, ?cause, "the node that serves did not answer");
     // Cancelled: the connection had ended before the request was written.
-    if err.is_connect() || cause.is_some_and(hyper::Error::is_canceled) { Lost::NotSent } else { Lost::Unknown }
+    if err.is_connect() || cause.is_some_and(hyper::Error::is_canceled) { SendError::NotSent } else { SendError::OutcomeUnknown }
 }

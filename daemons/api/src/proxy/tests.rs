@@ -1,4 +1,4 @@
-//! Tests the proxy over real sockets: clients send requests to a forwarding node (a *copy*), which sends them to serving nodes.
+//! Tests the proxy over real sockets: clients send requests to a follower, which sends them to serving nodes.
 
 use std::net::SocketAddr;
 use std::os::unix::net::UnixListener;
@@ -21,61 +21,61 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
-use wk_business::client::Peer;
+use wk_business::client_info::PeerAddr;
 use wk_business::metrics::ApiMetrics;
 use wk_config::Secret;
-use wk_lifecycle::Home;
+use wk_lifecycle::ServingLease;
 use wk_proto::cluster::v1::ClusterTable;
 use wk_proto::node::v1 as pb;
 use wk_rpc::{ServeOptions, Table, TableWatch};
 use wk_telemetry::Metrics;
-use wk_testkit::PATIENCE;
+use wk_testkit::TEST_TIMEOUT;
 
 use super::*;
-use crate::http::routes::away::{Away, router};
-use crate::http::status::Gate;
-use crate::limits::PASSED_PATIENCE;
+use crate::http::routes::follower::{FollowerState, router};
+use crate::http::status::AdmissionGate;
+use crate::limits::PROXY_TIMEOUT;
 use crate::listen;
 
-mod lost;
-mod passed;
+mod failover;
+mod forwarding;
 
-/// A node that serves. Its link socket is served by a thread that the test can stop.
-struct Node {
+/// Its link socket is served by a thread that the test can stop.
+struct ServingNode {
     id: u32,
     folder: TempDir,
-    inlet: Inlet,
-    gate: Gate,
-    life: Option<(oneshot::Sender<()>, std::thread::JoinHandle<()>)>,
+    server: ProxyServer,
+    gate: AdmissionGate,
+    runtime_thread: Option<(oneshot::Sender<()>, std::thread::JoinHandle<()>)>,
 }
 
-impl Node {
+impl ServingNode {
     /// Starts a node that accepts requests for all ports.
     fn start(id: u32, routes: Router) -> Self {
-        let node = Self::start_closed(id);
+        let node = Self::start_without_routes(id);
         for port in Port::ALL {
-            node.inlet.open(port, routes.clone());
+            node.server.set_router(port, routes.clone());
         }
         node
     }
 
     /// Starts a node that accepts no requests yet.
-    fn start_closed(id: u32) -> Self {
-        let (folder, gate, (end, ended)) = (tempfile::tempdir().unwrap(), Gate::default(), oneshot::channel());
+    fn start_without_routes(id: u32) -> Self {
+        let (folder, gate, (stop_tx, stop_rx)) = (tempfile::tempdir().unwrap(), AdmissionGate::default(), oneshot::channel());
         gate.open();
-        let inlet = Inlet::new(gate.clone());
-        let (listener, beside) = (UnixListener::bind(folder.path().join("link.sock")).unwrap(), vec![inlet.beside()]);
+        let server = ProxyServer::new(gate.clone());
+        let (listener, handlers) = (UnixListener::bind(folder.path().join("link.sock")).unwrap(), vec![server.socket_handler()]);
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async {
-                let options = ServeOptions { identity: None, beside };
+                let options = ServeOptions { identity: None, raw_handlers: handlers };
                 tokio::select! {
                     served = wk_rpc::serve(listener, Routes::default(), options, std::future::pending()) => served.unwrap(),
-                    _ = ended => {}
+                    _ = stop_rx => {}
                 }
             });
         });
-        Self { id, folder, inlet, gate, life: Some((end, thread)) }
+        Self { id, folder, server, gate, runtime_thread: Some((stop_tx, thread)) }
     }
 
     fn socket(&self) -> PathBuf {
@@ -83,90 +83,96 @@ impl Node {
     }
 
     /// Ends the node. All its connections break.
-    fn die(&mut self) {
-        if let Some((end, thread)) = self.life.take() {
-            drop(end);
+    fn kill(&mut self) {
+        if let Some((stop_tx, thread)) = self.runtime_thread.take() {
+            drop(stop_tx);
             thread.join().unwrap();
         }
     }
 }
 
-impl Drop for Node {
+impl Drop for ServingNode {
     fn drop(&mut self) {
-        self.die();
+        self.kill();
     }
 }
 
 /// Writes the file in which the cluster daemon says whether clients can log in.
-fn note(folder: &Path, delivers: bool, until_ms: u64) {
-    Home::note(Some(&Home { node: 1002, until_ms, delivers, ..Home::default() }), folder).unwrap();
+fn write_serving_lease(folder: &Path, can_deliver: bool, expires_at_ms: u64) {
+    ServingLease::write(Some(&ServingLease { serving_node: 1002, expires_at_ms, can_deliver, ..ServingLease::default() }), folder).unwrap();
 }
 
-/// A node that keeps a copy, and a client of its port.
-struct Copy {
-    tables: watch::Sender<Arc<Table>>,
+/// A follower, and a client of its port.
+struct Follower {
+    table_tx: watch::Sender<Arc<Table>>,
     proxy: Proxy,
-    follower: JoinHandle<std::convert::Infallible>,
+    tracking_task: JoinHandle<std::convert::Infallible>,
     address: SocketAddr,
     http: Client,
     folder: TempDir,
     _stop: tokio_util::sync::DropGuard,
 }
 
-impl Copy {
-    /// Starts a copy that knows no node that serves.
+impl Follower {
+    /// Starts a follower that knows no serving node.
     fn start(port: Port) -> Self {
         drop(rustls::crypto::ring::default_provider().install_default());
         let registry = Metrics::new();
         let folder = tempfile::tempdir().unwrap();
         let stop = CancellationToken::new();
-        let (tables, table) = watch::channel(Arc::new(Table::default()));
+        let (table_tx, table) = watch::channel(Arc::new(Table::default()));
         let (metrics, table) = (ApiMetrics::new(&registry), TableWatch::from_channel(table));
         let proxy = Proxy::new(metrics.clone());
-        let (follower, followed) = (proxy.clone(), table.clone());
-        let follower = tokio::spawn(async move { follower.follow(followed).await });
-        note(folder.path(), true, u64::MAX);
+        let (tracking_task, tracked_table) = (proxy.clone(), table.clone());
+        let tracking_task = tokio::spawn(async move { tracking_task.track_upstream(tracked_table).await });
+        write_serving_lease(folder.path(), true, u64::MAX);
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let runtime_dir = Arc::new(folder.path().to_owned());
         let token = Secret::default();
-        let me = "api@0".parse().unwrap();
-        let guard = crate::http::auth::Guard { token, allowed_origins: [].into() };
-        let away = Away { proxy: proxy.clone(), guard, runtime_dir, table, me, metrics: metrics.clone(), registry };
-        let (serving, _) = listen::serve(
+        let instance = "api@0".parse().unwrap();
+        let auth = crate::http::auth::AuthConfig { token, allowed_origins: [].into() };
+        let state = FollowerState { proxy: proxy.clone(), auth, runtime_dir, table, instance, metrics: metrics.clone(), registry };
+        let (server, _) = listen::serve(
             &listener,
             None,
-            router(port, away),
+            router(port, state),
             metrics.connections,
             port.timeouts(&wk_config::Config::default()),
             stop.clone(),
         )
         .unwrap();
-        tokio::spawn(serving);
-        let http = Client::builder().timeout(PATIENCE).build().unwrap();
-        Self { tables, proxy, follower, address: listener.local_addr().unwrap(), http, folder, _stop: stop.drop_guard() }
+        tokio::spawn(server);
+        let http = Client::builder().timeout(TEST_TIMEOUT).build().unwrap();
+        Self { table_tx, proxy, tracking_task, address: listener.local_addr().unwrap(), http, folder, _stop: stop.drop_guard() }
     }
 
-    fn of(node: &Node) -> Self {
-        let copy = Self::start(Port::Http);
-        copy.follow(Some(node));
-        copy
+    fn for_node(serving_node: &ServingNode) -> Self {
+        let follower = Self::start(Port::Http);
+        follower.follow(Some(serving_node));
+        follower
     }
 
     /// Sets the node that serves. `None`: no node is known.
-    fn follow(&self, node: Option<&Node>) {
-        let row = |node: &Node| pb::Instance {
+    fn follow(&self, serving_node: Option<&ServingNode>) {
+        let row = |serving_node: &ServingNode| pb::Instance {
             name: "api@0".into(),
             generation: 1,
-            incarnation: u64::from(node.id) + 7,
+            incarnation: u64::from(serving_node.id) + 7,
             state: pb::State::Ready.into(),
-            link_socket: node.socket().display().to_string(),
+            link_socket: serving_node.socket().display().to_string(),
             ..Default::default()
         };
-        let table = |node: &Node| pb::Table { epoch: 1, node_id: node.id, instances: vec![row(node)], ..Default::default() };
-        let own = pb::Table { epoch: 1, node_id: 1001, ..Default::default() };
-        let before = self.tables.borrow().clone();
-        let cluster = ClusterTable { epoch: before.epoch + 1, nodes: node.map(table).into_iter().collect(), ..Default::default() };
-        self.tables.send_replace(Arc::new(Table::merged(own, cluster, &before)));
+        let table = |serving_node: &ServingNode| pb::Table {
+            epoch: 1,
+            node_id: serving_node.id,
+            instances: vec![row(serving_node)],
+            ..Default::default()
+        };
+        let local = pb::Table { epoch: 1, node_id: 1001, ..Default::default() };
+        let previous = self.table_tx.borrow().clone();
+        let cluster =
+            ClusterTable { epoch: previous.epoch + 1, nodes: serving_node.map(table).into_iter().collect(), ..Default::default() };
+        self.table_tx.send_replace(Arc::new(Table::merged(local, cluster, &previous)));
     }
 
     fn url(&self, path: &str) -> String {
@@ -174,18 +180,18 @@ impl Copy {
     }
 
     async fn get(&self, path: &str) -> (u16, String) {
-        text(self.http.get(self.url(path)).send().await.unwrap()).await
+        status_and_body(self.http.get(self.url(path)).send().await.unwrap()).await
     }
 
     async fn post(&self, path: &str, body: &str) -> (u16, String) {
-        text(self.http.post(self.url(path)).body(body.to_owned()).send().await.unwrap()).await
+        status_and_body(self.http.post(self.url(path)).body(body.to_owned()).send().await.unwrap()).await
     }
 }
 
-async fn text(mut answer: Response) -> (u16, String) {
-    let (status, mut body) = (answer.status().as_u16(), Vec::new());
-    while let Some(part) = answer.chunk().await.unwrap() {
-        body.extend_from_slice(&part);
+async fn status_and_body(mut response: Response) -> (u16, String) {
+    let (status, mut body) = (response.status().as_u16(), Vec::new());
+    while let Some(chunk) = response.chunk().await.unwrap() {
+        body.extend_from_slice(&chunk);
     }
     (status, String::from_utf8(body).unwrap())
 }

@@ -14,49 +14,49 @@ use super::TLS;
 use crate::{listen, proxy};
 
 /// A listener with its settings for TLS.
-pub(super) type Public = (proxy::Port, TcpListener, Option<Arc<ServerConfig>>);
+pub(super) type PublicListener = (proxy::Port, TcpListener, Option<Arc<ServerConfig>>);
 
 /// Takes the listeners of the business API and of the port for clients.
-pub(super) fn public(context: &Context) -> Result<Vec<Public>, Failure> {
-    let listener = |port: proxy::Port| Some((port, TcpListener::from(context.listener(port.name())?)));
+pub(super) fn take_public_listeners(context: &Context) -> Result<Vec<PublicListener>, Failure> {
+    let listener = |port: proxy::Port| Some((port, TcpListener::from(context.take_listener(port.name())?)));
     let http = listener(proxy::Port::Http).ok_or_else(|| Failure::new(Exit::Usage, "the descriptor http was not passed"))?;
-    let further = [proxy::Port::Https, proxy::Port::Clients].into_iter().filter_map(listener);
-    let all: Vec<_> = std::iter::once(http).chain(further).collect();
-    let is_sealed = |port: proxy::Port| port.has_tls(context.config());
-    let secure = all.iter().any(|(port, _)| is_sealed(*port)).then(|| context.certificates(TLS).server(&["http/1.1"]));
-    Ok(all.into_iter().map(|(port, listener)| (port, listener, secure.clone().filter(|_| is_sealed(port)))).collect())
+    let optional = [proxy::Port::Https, proxy::Port::Clients].into_iter().filter_map(listener);
+    let listeners: Vec<_> = std::iter::once(http).chain(optional).collect();
+    let has_tls = |port: proxy::Port| port.has_tls(context.config());
+    let tls_config = listeners.iter().any(|(port, _)| has_tls(*port)).then(|| context.certificates(TLS).server_config(&["http/1.1"]));
+    Ok(listeners.into_iter().map(|(port, listener)| (port, listener, tls_config.clone().filter(|_| has_tls(port)))).collect())
 }
 
 /// A port that is being served.
-pub(super) struct Port {
+pub(super) struct RunningPort {
     stop: CancellationToken,
     pub(super) tasks: TaskTracker,
-    pub(super) ending: listen::Ending,
+    pub(super) shutdown: listen::ShutdownWatch,
 }
 
-impl Port {
+impl RunningPort {
     /// Serves the port, with TLS if there are settings for it.
     pub(super) fn serve(
         timeouts: listen::Timeouts,
         listener: &TcpListener,
-        secure: Option<&Arc<ServerConfig>>,
+        tls_config: Option<&Arc<ServerConfig>>,
         router: Router,
-        connections: IntGauge,
+        connection_gauge: IntGauge,
     ) -> std::io::Result<Self> {
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
-        let (serving, ending) = listen::serve(listener, secure.cloned(), router, connections, timeouts, stop.clone())?;
+        let (server, shutdown) = listen::serve(listener, tls_config.cloned(), router, connection_gauge, timeouts, stop.clone())?;
         tasks.spawn(async move {
-            if let Err(err) = serving.await {
+            if let Err(err) = server.await {
                 tracing::error!(%err, "http server ended");
             }
         });
         tasks.close();
-        Ok(Self { stop, tasks, ending })
+        Ok(Self { stop, tasks, shutdown })
     }
 
     /// Stops accepting connections. Returns when no further connection can be accepted.
-    pub(super) async fn disarm(&mut self) {
+    pub(super) async fn stop_accepting(&mut self) {
         self.stop.cancel();
-        self.ending.disarmed().await;
+        self.shutdown.accept_stopped().await;
     }
 }

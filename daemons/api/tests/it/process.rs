@@ -16,15 +16,15 @@ use wk_proto::lifecycle::v1 as pb;
 use wk_proto::lifecycle::v1::lifecycle_client::LifecycleClient;
 use wk_proto::node::v1 as node;
 use wk_proto::node::v1::{Instance, State};
-use wk_rpc::{ApiHttp, Table, TableWatch};
-use wk_testkit::PATIENCE;
+use wk_rpc::{ApiHttpClient, Table, TableWatch};
+use wk_testkit::TEST_TIMEOUT;
 use wk_testkit::http::Api;
 
-use crate::neighbours::Neighbours;
+use crate::fake_peers::FakePeers;
 
-/// One api process with its neighbours.
-pub(crate) struct Node {
-    pub(crate) neighbours: Neighbours,
+/// One api process with its fake peers.
+pub(crate) struct ApiProcess {
+    pub(crate) peers: FakePeers,
     pub(crate) http: Api,
     pub(crate) manager: Api,
     child: Child,
@@ -33,49 +33,49 @@ pub(crate) struct Node {
     dir: TempDir,
 }
 
-impl Node {
-    /// Starts the fake neighbours and the process. The process is activated, but not yet admitted.
-    pub(crate) async fn start(webhook: &str) -> Self {
+impl ApiProcess {
+    /// Starts the fake peers and the process. The process is activated, but not yet admitted.
+    pub(crate) async fn start(webhook_url: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let neighbours = Neighbours::start(dir.path());
-        Self::start_beside(dir, neighbours, webhook).await
+        let peers = FakePeers::start(dir.path());
+        Self::start_with_peers(dir, peers, webhook_url).await
     }
 
-    async fn start_beside(dir: TempDir, neighbours: Neighbours, webhook: &str) -> Self {
-        let mut node = Self::spawn(dir, neighbours, webhook);
+    async fn start_with_peers(dir: TempDir, peers: FakePeers, webhook_url: &str) -> Self {
+        let mut node = Self::spawn(dir, peers, webhook_url);
         node.lifecycle.activate(pb::ActivateRequest {}).await.unwrap();
         node
     }
 
     /// Starts a process with a webhook URL that it should refuse, and returns its exit code.
-    pub(crate) async fn refused(webhook: &str) -> Option<i32> {
+    pub(crate) async fn startup_exit_code(webhook_url: &str) -> Option<i32> {
         let dir = tempfile::tempdir().unwrap();
-        let neighbours = Neighbours::start(dir.path());
-        let mut node = Self::spawn(dir, neighbours, webhook);
+        let peers = FakePeers::start(dir.path());
+        let mut node = Self::spawn(dir, peers, webhook_url);
         // The api may end before it has answered.
         drop(node.lifecycle.activate(pb::ActivateRequest {}).await);
         node.exit_code().await
     }
 
-    fn spawn(dir: TempDir, neighbours: Neighbours, webhook: &str) -> Self {
+    fn spawn(dir: TempDir, peers: FakePeers, webhook_url: &str) -> Self {
         let mut config = Config { data_dir: dir.path().join("data").display().to_string(), ..Config::default() };
         config.external.tcp_addr = "1.2.3.4:5100".into();
-        config.webhook.http_addr = webhook.into();
-        config.trace.prometheus_api_url = webhook.into();
+        config.webhook.http_addr = webhook_url.into();
+        config.trace.prometheus_api_url = webhook_url.into();
         config.auth.users = vec![wk_config::Secret::new("ann:pwd:*")];
         // The demo has a fixed port, which parallel tests cannot share.
         config.demo.on = false;
         config.webhook.msg_notify_event_push_interval = Duration::from_millis(20);
-        let sealed = memfd_create("config", MemfdFlags::ALLOW_SEALING | MemfdFlags::CLOEXEC).unwrap();
-        rustix::io::write(&sealed, config.to_json().as_bytes()).unwrap();
-        fcntl_add_seals(&sealed, SealFlags::WRITE | SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL).unwrap();
+        let config_fd = memfd_create("config", MemfdFlags::ALLOW_SEALING | MemfdFlags::CLOEXEC).unwrap();
+        rustix::io::write(&config_fd, config.to_json().as_bytes()).unwrap();
+        fcntl_add_seals(&config_fd, SealFlags::WRITE | SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL).unwrap();
         let unix = |name: &str| UnixListener::bind(dir.path().join(name)).unwrap();
         let tcp = || TcpListener::bind("127.0.0.1:0").unwrap();
         let (http, manager) = (tcp(), tcp());
-        let url = |listener: &TcpListener| -> SocketAddr { listener.local_addr().unwrap() };
-        let (http_addr, manager_addr) = (url(&http), url(&manager));
+        let addr_of = |listener: &TcpListener| -> SocketAddr { listener.local_addr().unwrap() };
+        let (http_addr, manager_addr) = (addr_of(&http), addr_of(&manager));
         let fds = [
-            sealed,
+            config_fd,
             unix("api-health.sock").into(),
             unix("api-link.sock").into(),
             http.try_clone().unwrap().into(),
@@ -98,7 +98,7 @@ impl Node {
         let child = command.spawn().unwrap();
         let lifecycle = LifecycleClient::new(wk_rpc::dial_lazy(dir.path().join("api-health.sock")));
         Self {
-            neighbours,
+            peers,
             http: Api::new(format!("http://{http_addr}")).unwrap(),
             manager: Api::new(format!("http://{manager_addr}")).unwrap(),
             child,
@@ -122,9 +122,9 @@ impl Node {
     }
 
     /// The business port as other processes of the node reach it.
-    pub(crate) fn inside(&self) -> ApiHttp {
+    pub(crate) fn internal_client(&self) -> ApiHttpClient {
         let table = Table::from(self.table(1));
-        ApiHttp::new(TableWatch::from_channel(watch::channel(Arc::new(table)).1))
+        ApiHttpClient::new(TableWatch::from_channel(watch::channel(Arc::new(table)).1))
     }
 
     pub(crate) async fn admit(&mut self) {
@@ -147,45 +147,45 @@ impl Node {
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
     }
 
-    /// Waits for the exit code, at most for [`PATIENCE`].
+    /// Waits for the exit code, at most for [`TEST_TIMEOUT`].
     pub(crate) async fn exit_code(&mut self) -> Option<i32> {
         let started = Instant::now();
         loop {
             if let Some(status) = self.child.try_wait().unwrap() {
                 return status.code();
             }
-            assert!(started.elapsed() < PATIENCE, "the process does not end");
+            assert!(started.elapsed() < TEST_TIMEOUT, "the process does not end");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
-    /// Kills this process, and starts a new one with the same neighbours.
-    pub(crate) async fn kill_and_restart(mut self, webhook: &str) -> Self {
+    /// Kills this process, and starts a new one with the same peers.
+    pub(crate) async fn kill_and_restart(mut self, webhook_url: &str) -> Self {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
-        let Self { neighbours, .. } = &self;
-        let neighbours = neighbours.clone();
+        let Self { peers, .. } = &self;
+        let peers = peers.clone();
         let dir = tempfile::tempdir().unwrap();
-        neighbours.serve_in(dir.path());
-        Self::start_beside(dir, neighbours, webhook).await
+        peers.serve_in(dir.path());
+        Self::start_with_peers(dir, peers, webhook_url).await
     }
 }
 
-impl Drop for Node {
+impl Drop for ApiProcess {
     fn drop(&mut self) {
         drop(self.child.kill());
         drop(self.child.wait());
     }
 }
 
-/// Waits until `ready` returns a value, at most for [`PATIENCE`].
+/// Waits until `ready` returns a value, at most for [`TEST_TIMEOUT`].
 pub(crate) async fn eventually<T>(mut ready: impl FnMut() -> Option<T>) -> T {
     let started = Instant::now();
     loop {
         if let Some(value) = ready() {
             return value;
         }
-        assert!(started.elapsed() < PATIENCE, "the condition is never met");
+        assert!(started.elapsed() < TEST_TIMEOUT, "the condition is never met");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

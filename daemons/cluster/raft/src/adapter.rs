@@ -15,14 +15,14 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use wk_store::{GroupId, GroupRows, Staged};
+use wk_store::{GroupId, GroupRows, StagedSnapshot};
 use wk_types::NodeId;
 
 use crate::codec;
 use crate::limits::{APPLY_BYTES_MAX, APPLY_ENTRIES_MAX};
 use crate::log_store::GroupLog;
-use crate::machine::{ApplyContext, Entry, MachineError, StateMachine};
-use crate::types::{LogId, RawEntry, StoredMembership, Types};
+use crate::state_machine::{ApplyContext, Entry, MachineError, StateMachine};
+use crate::types::{LogId, RawEntry, StoredMembership, TypeConfig};
 
 /// Called when a state machine has failed. The process must then end.
 pub type FatalHook = Arc<dyn Fn(GroupId, &MachineError) + Send + Sync>;
@@ -35,7 +35,7 @@ pub(crate) struct Position {
 }
 
 /// Content of an openraft snapshot. `Some`: rows that another node has sent. `None`: the rows of this node, which are only read when they are sent.
-pub(crate) type Carried = Option<Staged>;
+pub(crate) type SnapshotRows = Option<StagedSnapshot>;
 
 /// State that the adapter shares with the rest of the group.
 #[derive(Debug)]
@@ -47,14 +47,14 @@ pub(crate) struct Progress {
     /// Whether recovery has ended, so that the group runs.
     pub(crate) running: AtomicBool,
     /// Log index of the last snapshot sent to each node. The node needs the log from there on.
-    pub(crate) copied: Mutex<BTreeMap<NodeId, u64>>,
+    pub(crate) sent_snapshot_indexes: Mutex<BTreeMap<NodeId, u64>>,
     /// Newest term whose leader knows which entries this process really has. An earlier process may have confirmed entries that are now
     /// lost.
-    pub(crate) known_term: AtomicU64,
+    pub(crate) verified_term: AtomicU64,
     /// Whether this node has applied entries that the leader does not have.
-    pub(crate) differs: AtomicBool,
+    pub(crate) diverged: AtomicBool,
     /// Closed when the adapter is dropped. After that, no more entries of this group are applied.
-    pub(crate) gone: Semaphore,
+    pub(crate) adapter_dropped: Semaphore,
 }
 
 impl Default for Progress {
@@ -63,24 +63,24 @@ impl Default for Progress {
             applied: Mutex::default(),
             flushed: Mutex::default(),
             running: AtomicBool::new(false),
-            copied: Mutex::default(),
-            known_term: AtomicU64::new(0),
-            differs: AtomicBool::new(false),
-            gone: Semaphore::new(0),
+            sent_snapshot_indexes: Mutex::default(),
+            verified_term: AtomicU64::new(0),
+            diverged: AtomicBool::new(false),
+            adapter_dropped: Semaphore::new(0),
         }
     }
 }
 
-pub(crate) struct Adapter {
+pub(crate) struct StateMachineAdapter {
     pub(crate) group: GroupId,
     // Never locked, only accessed by `get_mut`. openraft needs `Sync`, but state machines are only `Send`.
     pub(crate) machine: Mutex<Box<dyn StateMachine>>,
     pub(crate) rows: GroupRows,
     pub(crate) progress: Arc<Progress>,
     pub(crate) log: GroupLog,
-    pub(crate) fatal: FatalHook,
+    pub(crate) on_fatal: FatalHook,
     /// Whether the applied position that the state machine reports next is known to be on disk. True after a start of the process.
-    pub(crate) trust_applied: bool,
+    pub(crate) applied_is_durable: bool,
 }
 
 /// Entries for one call of the state machine.
@@ -88,12 +88,12 @@ pub(crate) struct Adapter {
 struct Chunk {
     entries: Vec<Entry>,
     /// For each log entry, in order: whether it has a command, and who waits for its response.
-    answers: Vec<(bool, Option<ApplyResponder<Types>>)>,
+    responders: Vec<(bool, Option<ApplyResponder<TypeConfig>>)>,
     bytes: usize,
 }
 
 impl Chunk {
-    fn push(&mut self, entry: RawEntry, responder: Option<ApplyResponder<Types>>, position: &mut Position) {
+    fn push(&mut self, entry: RawEntry, responder: Option<ApplyResponder<TypeConfig>>, position: &mut Position) {
         position.log_id = Some(entry.log_id);
         let command = match entry.payload {
             EntryPayload::Blank => None,
@@ -103,7 +103,7 @@ impl Chunk {
                 None
             }
         };
-        self.answers.push((command.is_some(), responder));
+        self.responders.push((command.is_some(), responder));
         if let Some(command) = command {
             self.bytes += command.len();
             self.entries.push(Entry { index: entry.log_id.index, term: entry.log_id.leader_id.term, command });
@@ -111,37 +111,37 @@ impl Chunk {
     }
 
     fn is_full(&self) -> bool {
-        self.answers.len() >= APPLY_ENTRIES_MAX || self.bytes >= APPLY_BYTES_MAX
+        self.responders.len() >= APPLY_ENTRIES_MAX || self.bytes >= APPLY_BYTES_MAX
     }
 }
 
-impl Adapter {
-    fn fail(&self, error: MachineError) -> io::Error {
-        (self.fatal)(self.group, &error);
+impl StateMachineAdapter {
+    fn report_fatal(&self, error: MachineError) -> io::Error {
+        (self.on_fatal)(self.group, &error);
         io::Error::other(error)
     }
 
-    fn context(&self, position: &Position) -> ApplyContext {
+    fn apply_context(&self, position: &Position) -> ApplyContext {
         ApplyContext {
-            record: codec::applied_encode(position.log_id.as_ref(), &position.membership),
+            applied_record: codec::applied_encode(position.log_id.as_ref(), &position.membership),
             index: position.log_id.map_or(0, |id| id.index),
-            replay: !self.progress.running.load(Ordering::Relaxed),
+            is_replay: !self.progress.running.load(Ordering::Relaxed),
         }
     }
 
     fn apply_chunk(&mut self, chunk: Chunk, position: &Position) -> io::Result<()> {
-        let context = self.context(position);
-        let commands = chunk.entries.len();
+        let context = self.apply_context(position);
+        let command_count = chunk.entries.len();
         let responses = self.machine.get_mut().apply(&context, chunk.entries);
-        let responses = responses.map_err(|error| self.fail(error))?;
-        if responses.len() != commands {
-            return Err(self.fail(MachineError { what: "machine answered another number of commands", source: None }));
+        let responses = responses.map_err(|error| self.report_fatal(error))?;
+        if responses.len() != command_count {
+            return Err(self.report_fatal(MachineError { what: "machine answered another number of commands", source: None }));
         }
         *self.progress.applied.lock() = position.clone();
         self.log.set_applied(context.index);
         let mut responses = responses.into_iter();
-        for (command, responder) in chunk.answers {
-            let response = if command { responses.next().unwrap_or_default() } else { Bytes::new() };
+        for (has_command, responder) in chunk.responders {
+            let response = if has_command { responses.next().unwrap_or_default() } else { Bytes::new() };
             if let Some(responder) = responder {
                 responder.send(response);
             }
@@ -150,23 +150,23 @@ impl Adapter {
     }
 }
 
-impl Drop for Adapter {
+impl Drop for StateMachineAdapter {
     fn drop(&mut self) {
-        self.progress.gone.close();
+        self.progress.adapter_dropped.close();
     }
 }
 
-impl RaftStateMachine<Types> for Adapter {
-    type SnapshotData = Carried;
-    type SnapshotBuilder = FlushedPosition;
+impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
+    type SnapshotData = SnapshotRows;
+    type SnapshotBuilder = PositionSnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        let record = self.machine.get_mut().applied();
-        let Some(record) = record.map_err(|error| self.fail(error))? else {
+        let record = self.machine.get_mut().applied_record();
+        let Some(record) = record.map_err(|error| self.report_fatal(error))? else {
             return Ok((None, StoredMembership::default()));
         };
         let Some((log_id, membership)) = codec::applied_decode(record) else {
-            return Err(self.fail(MachineError { what: "applied record has an unknown shape", source: None }));
+            return Err(self.report_fatal(MachineError { what: "applied record has an unknown shape", source: None }));
         };
         let position = Position { log_id, membership: membership.clone() };
         *self.progress.applied.lock() = position.clone();
@@ -174,18 +174,18 @@ impl RaftStateMachine<Types> for Adapter {
             self.log.set_applied(id.index);
             // Only the first reported position is known to be on disk. openraft asks again after it has replayed entries, which are not
             // flushed yet.
-            if self.trust_applied {
+            if self.applied_is_durable {
                 self.log.set_flushed(id.index);
                 *self.progress.flushed.lock() = position;
             }
         }
-        self.trust_applied = false;
+        self.applied_is_durable = false;
         Ok((log_id, membership))
     }
 
     async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
     where
-        Strm: Stream<Item = Result<EntryResponder<Types>, io::Error>> + Unpin + OptionalSend,
+        Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
         let mut position = self.progress.applied.lock().clone();
         let mut chunk = Chunk::default();
@@ -196,39 +196,41 @@ impl RaftStateMachine<Types> for Adapter {
                 self.apply_chunk(std::mem::take(&mut chunk), &position)?;
             }
         }
-        if !chunk.answers.is_empty() {
+        if !chunk.responders.is_empty() {
             self.apply_chunk(chunk, &position)?;
         }
         Ok(())
     }
 
     /// For openraft a snapshot is only a position, because the state is already in the database. Its rows are read only when it is sent to a follower
-    /// ([`crate::copy`]).
+    /// ([`crate::snapshot`]).
     /// Without `force` only flushed entries count, because the caller wants to purge the log. With `force`, during recovery, all applied entries
     /// count. The log store itself refuses to purge entries that are not flushed.
-    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<FlushedPosition> {
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<PositionSnapshotBuilder> {
         let position = if force { &self.progress.applied } else { &self.progress.flushed };
-        Some(FlushedPosition { position: position.lock().clone() })
+        Some(PositionSnapshotBuilder { position: position.lock().clone() })
     }
 
-    async fn get_snapshot_builder(&mut self) -> FlushedPosition {
-        FlushedPosition { position: self.progress.flushed.lock().clone() }
+    async fn get_snapshot_builder(&mut self) -> PositionSnapshotBuilder {
+        PositionSnapshotBuilder { position: self.progress.flushed.lock().clone() }
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMetaOf<Types>, copy: Carried) -> Result<(), io::Error> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMetaOf<TypeConfig>, snapshot_rows: SnapshotRows) -> Result<(), io::Error> {
         let position = Position { log_id: meta.last_log_id, membership: meta.last_membership.clone() };
-        let context = self.context(&position);
+        let context = self.apply_context(&position);
         // openraft's test suite installs snapshots without rows.
-        let Some(staged) = copy.or_else(|| cfg!(test).then(Staged::default)) else {
-            return Err(self.fail(MachineError { what: "a copy without rows", source: None }));
+        let Some(staged) = snapshot_rows.or_else(|| cfg!(test).then(StagedSnapshot::default)) else {
+            return Err(self.report_fatal(MachineError { what: "a copy without rows", source: None }));
         };
-        let (rows, record) = (self.rows.clone(), context.record);
+        let (rows, applied_record) = (self.rows.clone(), context.applied_record);
         // Installing the files of a large group takes seconds. On a blocking thread, it does not delay the other groups.
-        let installed = tokio::task::spawn_blocking(move || rows.install(staged, &record)).await;
+        let installed = tokio::task::spawn_blocking(move || rows.install(staged, &applied_record)).await;
         let installed = installed.map_err(|error| MachineError::new("take a copy in", error));
-        installed.and_then(|done| done.map_err(|error| MachineError::new("take a copy in", error))).map_err(|error| self.fail(error))?;
-        let replaced = self.machine.get_mut().replaced();
-        replaced.map_err(|error| self.fail(error))?;
+        installed
+            .and_then(|result| result.map_err(|error| MachineError::new("take a copy in", error)))
+            .map_err(|error| self.report_fatal(error))?;
+        let reloaded = self.machine.get_mut().on_snapshot_installed();
+        reloaded.map_err(|error| self.report_fatal(error))?;
         *self.progress.applied.lock() = position.clone();
         *self.progress.flushed.lock() = position;
         self.log.set_applied(context.index);
@@ -236,27 +238,27 @@ impl RaftStateMachine<Types> for Adapter {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<SnapshotOf<Types, Carried>>, io::Error> {
+    async fn get_current_snapshot(&mut self) -> Result<Option<SnapshotOf<TypeConfig, SnapshotRows>>, io::Error> {
         let position = self.progress.applied.lock().clone();
-        let runs = self.progress.running.load(Ordering::Relaxed);
-        Ok((runs && position.log_id.is_some()).then(|| snapshot(position, None)))
+        let is_running = self.progress.running.load(Ordering::Relaxed);
+        Ok((is_running && position.log_id.is_some()).then(|| new_snapshot(position, None)))
     }
 }
 
 /// Builds a snapshot that consists only of a position.
-pub(crate) struct FlushedPosition {
+pub(crate) struct PositionSnapshotBuilder {
     position: Position,
 }
 
-impl RaftSnapshotBuilder<Types> for FlushedPosition {
-    type SnapshotData = Carried;
+impl RaftSnapshotBuilder<TypeConfig> for PositionSnapshotBuilder {
+    type SnapshotData = SnapshotRows;
 
-    async fn build_snapshot(&mut self) -> Result<SnapshotOf<Types, Carried>, io::Error> {
-        Ok(snapshot(self.position.clone(), None))
+    async fn build_snapshot(&mut self) -> Result<SnapshotOf<TypeConfig, SnapshotRows>, io::Error> {
+        Ok(new_snapshot(self.position.clone(), None))
     }
 }
 
-pub(crate) fn snapshot(position: Position, copy: Carried) -> SnapshotOf<Types, Carried> {
-    let meta = SnapshotMetaOf::<Types> { last_log_id: position.log_id, last_membership: position.membership };
-    Snapshot { meta, snapshot: copy }
+pub(crate) fn new_snapshot(position: Position, rows: SnapshotRows) -> SnapshotOf<TypeConfig, SnapshotRows> {
+    let meta = SnapshotMetaOf::<TypeConfig> { last_log_id: position.log_id, last_membership: position.membership };
+    Snapshot { meta, snapshot: rows }
 }

@@ -3,7 +3,7 @@
 //! Numbers are big endian, and each record begins with a version byte. Decoders read bytes from disk and from other nodes. They never panic, and
 //! return `None` for unknown data. Recorded examples are in `testdata/raft/v1`.
 
-mod restored;
+mod restore;
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use openraft::vote::leader_id_std::CommittedLeaderId;
 
 use crate::types::{Command, LogId, Membership, RawEntry, StoredMembership, Vote};
 
-pub use restored::Restored;
+pub use restore::RestoredGroup;
 
 /// Version of all records below.
 const VERSION: u8 = 1;
@@ -21,7 +21,7 @@ const KIND_BLANK: u8 = 0;
 const KIND_COMMAND: u8 = 1;
 const KIND_MEMBERSHIP: u8 = 2;
 /// Size of the fixed part of an encoded entry: version, term, kind. Unit: bytes.
-const ENTRY_HEAD: usize = 10;
+const ENTRY_HEADER_BYTES: usize = 10;
 /// Maximum number of nodes in a membership. A record with more is damaged.
 const NODES_MAX: u32 = 65_536;
 
@@ -64,7 +64,7 @@ impl Reader {
         }
     }
 
-    pub(crate) fn version(&mut self) -> Option<()> {
+    pub(crate) fn check_version(&mut self) -> Option<()> {
         (self.u8()? == VERSION).then_some(())
     }
 
@@ -78,7 +78,7 @@ impl Reader {
         self.0
     }
 
-    pub(crate) fn end<T>(self, value: T) -> Option<T> {
+    pub(crate) fn finish<T>(self, value: T) -> Option<T> {
         self.0.is_empty().then_some(value)
     }
 
@@ -126,7 +126,7 @@ impl Reader {
 }
 
 /// Creates a buffer that begins with the version.
-pub(crate) fn record(capacity: usize) -> BytesMut {
+pub(crate) fn new_record(capacity: usize) -> BytesMut {
     let mut out = BytesMut::with_capacity(capacity + 1);
     out.put_u8(VERSION);
     out
@@ -181,12 +181,12 @@ pub(crate) fn put_entry(out: &mut BytesMut, entry: &RawEntry) {
 
 /// Encodes an entry without its index, which is in the key.
 pub(crate) fn entry_encode(entry: &RawEntry) -> Bytes {
-    let payload = match &entry.payload {
+    let payload_bytes = match &entry.payload {
         EntryPayload::Normal(command) => command.0.len(),
         EntryPayload::Blank => 0,
         EntryPayload::Membership(_) => 64,
     };
-    let mut out = BytesMut::with_capacity(ENTRY_HEAD + payload);
+    let mut out = BytesMut::with_capacity(ENTRY_HEADER_BYTES + payload_bytes);
     out.put_u8(VERSION);
     out.put_u64(entry.log_id.leader_id.term);
     match &entry.payload {
@@ -206,14 +206,14 @@ pub(crate) fn entry_encode(entry: &RawEntry) -> Bytes {
 /// Decodes an entry.
 pub(crate) fn entry_decode(index: u64, value: Bytes) -> Option<RawEntry> {
     let mut reader = Reader::new(value);
-    reader.version()?;
+    reader.check_version()?;
     let log_id = log_id(reader.u64()?, index);
     let payload = match reader.u8()? {
-        KIND_BLANK => reader.end(EntryPayload::Blank)?,
+        KIND_BLANK => reader.finish(EntryPayload::Blank)?,
         KIND_COMMAND => EntryPayload::Normal(Command(reader.rest())),
         KIND_MEMBERSHIP => {
             let membership = reader.membership()?;
-            reader.end(EntryPayload::Membership(membership))?
+            reader.finish(EntryPayload::Membership(membership))?
         }
         _ => return None,
     };
@@ -222,7 +222,7 @@ pub(crate) fn entry_decode(index: u64, value: Bytes) -> Option<RawEntry> {
 
 /// Encodes a vote.
 pub(crate) fn vote_encode(vote: &Vote) -> Bytes {
-    let mut out = record(17);
+    let mut out = new_record(17);
     put_vote(&mut out, vote);
     out.freeze()
 }
@@ -230,14 +230,14 @@ pub(crate) fn vote_encode(vote: &Vote) -> Bytes {
 /// Decodes a vote.
 pub(crate) fn vote_decode(value: Bytes) -> Option<Vote> {
     let mut reader = Reader::new(value);
-    reader.version()?;
+    reader.check_version()?;
     let vote = reader.vote()?;
-    reader.end(vote)
+    reader.finish(vote)
 }
 
 /// Encodes the id of the last committed or the last purged entry.
 pub(crate) fn log_id_encode(id: &LogId) -> Bytes {
-    let mut out = record(17);
+    let mut out = new_record(17);
     put_log_id(&mut out, Some(id));
     out.freeze()
 }
@@ -245,14 +245,14 @@ pub(crate) fn log_id_encode(id: &LogId) -> Bytes {
 /// Decodes the id of the last committed or the last purged entry.
 pub(crate) fn log_id_decode(value: Bytes) -> Option<LogId> {
     let mut reader = Reader::new(value);
-    reader.version()?;
+    reader.check_version()?;
     let id = reader.log_id()??;
-    reader.end(id)
+    reader.finish(id)
 }
 
 /// Encodes the applied record, which the state machine stores. It has the last applied log id and the membership.
 pub(crate) fn applied_encode(applied: Option<&LogId>, membership: &StoredMembership) -> Bytes {
-    let mut out = record(96);
+    let mut out = new_record(96);
     put_log_id(&mut out, applied);
     put_stored_membership(&mut out, membership);
     out.freeze()
@@ -261,9 +261,9 @@ pub(crate) fn applied_encode(applied: Option<&LogId>, membership: &StoredMembers
 /// Decodes an applied record.
 pub(crate) fn applied_decode(value: Bytes) -> Option<(Option<LogId>, StoredMembership)> {
     let mut reader = Reader::new(value);
-    reader.version()?;
+    reader.check_version()?;
     let fields = (reader.log_id()?, reader.stored_membership()?);
-    reader.end(fields)
+    reader.finish(fields)
 }
 
 #[cfg(test)]

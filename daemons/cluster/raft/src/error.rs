@@ -10,7 +10,7 @@ pub enum ProposeError {
     #[error("another node leads the group")]
     NotLeader {
         /// The leader, if known.
-        hint: Option<NodeId>,
+        leader_hint: Option<NodeId>,
     },
     /// No node leads, or the lease of this leader has expired. Nothing was written. The caller may retry after an election timeout.
     #[error("the group has no leader")]
@@ -34,7 +34,7 @@ pub enum ReadError {
     #[error("another node leads the group")]
     NotLeader {
         /// The leader, if known.
-        hint: Option<NodeId>,
+        leader_hint: Option<NodeId>,
     },
     /// No node leads, or the lease of this leader has expired.
     #[error("the group has no leader")]
@@ -52,21 +52,21 @@ pub enum OpenError {
     AlreadyOpen(GroupId),
     /// The options contradict each other.
     #[error("raft options are invalid: {0}")]
-    Options(String),
+    InvalidOptions(String),
     /// The system refused to start a thread.
     #[error("start threads for raft groups")]
-    Threads(#[source] std::io::Error),
+    SpawnThreads(#[source] std::io::Error),
     /// The database has applied an entry that is missing in the log, and this node is the only voter. Without this error, raft would
     /// silently reuse the index for another entry.
     #[error("the log of group {group} ends before its state, which has entry {applied}")]
-    Behind {
+    LogBehindState {
         group: GroupId,
         /// Index of the last applied entry.
         applied: u64,
     },
     /// The stored state of the group could not be read.
     #[error("group {group} cannot read its stored state: {detail}")]
-    State {
+    UnreadableState {
         group: GroupId,
         /// The failed step with its causes.
         detail: String,
@@ -81,18 +81,18 @@ pub enum GroupError {
     AlreadyInitialized,
     /// The list of members is empty, or lacks this node.
     #[error("the member list is invalid")]
-    Members,
+    InvalidMembers,
     /// This node does not lead the group.
     #[error("another node leads the group")]
     NotLeader {
         /// The leader, if known.
-        hint: Option<NodeId>,
+        leader_hint: Option<NodeId>,
     },
     #[error("the deadline passed")]
-    Deadline,
+    Timeout,
     /// Another membership change is in progress.
     #[error("a membership change is under way")]
-    Busy,
+    ChangeInProgress,
     /// The group has stopped.
     #[error("the group failed")]
     Fatal,

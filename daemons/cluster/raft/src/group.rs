@@ -1,6 +1,6 @@
 //! An open raft group.
 
-mod members;
+mod membership;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,17 +17,19 @@ use tokio::runtime::Handle;
 use wk_store::{GroupId, GroupRows};
 use wk_types::NodeId;
 
-use crate::adapter::{Adapter, Position, Progress};
+use crate::adapter::{Position, Progress, StateMachineAdapter};
 use crate::error::{GroupError, ProposeError, ReadError};
-use crate::limits::{LEAD_PAUSE, LEAD_WAIT, PURGE_WAIT};
+use crate::limits::{LEADER_POLL_INTERVAL, PURGE_TIMEOUT, SELF_ELECTION_TIMEOUT};
 use crate::log_store::GroupLog;
 use crate::network::Network;
 use crate::options::RaftOptions;
-use crate::proposal::{ProposeCallback, Proposed};
-use crate::purge::{Cut, Other};
-use crate::types::{Answer, Command, InFlight, LogId, Membership, Types, forward_hint, node_of, raw_node};
+use crate::proposal::{AppliedProposal, ProposeCallback};
+use crate::purge::{PeerProgress, PurgeBounds};
+use crate::types::{
+    Command, InFlight, LogId, Membership, ProposalResponder, TypeConfig, from_raw_node_id, leader_hint_from, to_raw_node_id,
+};
 
-pub(crate) type Raft = openraft::Raft<Types, Adapter>;
+pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachineAdapter>;
 
 /// Role of this node in a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,9 +77,9 @@ pub struct Status {
 pub struct Follower {
     pub node: NodeId,
     /// Last log index that the node is known to have.
-    pub has: Option<u64>,
+    pub matched_index: Option<u64>,
     /// Time since the node last answered. `None`: it has not answered since this node became the leader.
-    pub silent: Option<Duration>,
+    pub since_last_ack: Option<Duration>,
 }
 
 pub(crate) struct Inner {
@@ -92,16 +94,16 @@ pub(crate) struct Inner {
     pub(crate) options: Arc<RaftOptions>,
     pub(crate) in_flight: Arc<InFlight>,
     /// Whether this node is the only member. Then there are no timer ticks, and reads need no quorum.
-    pub(crate) alone: AtomicBool,
+    pub(crate) is_sole_member: AtomicBool,
     pub(crate) closed: AtomicBool,
     /// Time at which the group was opened. Set only if an earlier process may have promised a leader not to vote for others. Then this node
     /// does not vote until that promise has expired.
-    pub(crate) woke: Option<Instant>,
+    pub(crate) restarted_at: Option<Instant>,
 }
 
 /// Log entry, shown to operators.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Logged {
+pub struct LogEntryInfo {
     /// Term of the leader that wrote the entry.
     pub term: u64,
     /// `None`: the entry has no command, because it belongs to an election or a membership change.
@@ -117,10 +119,10 @@ pub struct Group {
 }
 
 /// Whether `node` is the only member.
-pub(crate) fn is_alone(membership: &Membership, node: NodeId) -> bool {
-    let me = BTreeSet::from([raw_node(node)]);
+pub(crate) fn is_sole_member(membership: &Membership, node: NodeId) -> bool {
+    let only_self = BTreeSet::from([to_raw_node_id(node)]);
     let configs = membership.get_joint_config();
-    !configs.is_empty() && configs.iter().all(|config| *config == me) && membership.nodes().count() == 1
+    !configs.is_empty() && configs.iter().all(|config| *config == only_self) && membership.nodes().count() == 1
 }
 
 impl Group {
@@ -142,35 +144,35 @@ impl Group {
     /// group when this returns.
     ///
     /// # Errors
-    /// [`GroupError::AlreadyInitialized`], [`GroupError::Members`], [`GroupError::Deadline`], [`GroupError::Fatal`].
+    /// [`GroupError::AlreadyInitialized`], [`GroupError::InvalidMembers`], [`GroupError::Timeout`], [`GroupError::Fatal`].
     pub async fn initialize(&self, members: &[NodeId]) -> Result<(), GroupError> {
-        let nodes: BTreeMap<u64, ()> = members.iter().map(|node| (raw_node(*node), ())).collect();
+        let nodes: BTreeMap<u64, ()> = members.iter().map(|node| (to_raw_node_id(*node), ())).collect();
         if !members.contains(&self.inner.node) {
-            return Err(GroupError::Members);
+            return Err(GroupError::InvalidMembers);
         }
         // The log of this node was lost, so the other nodes may still have the group.
-        if self.inner.log.lacks() {
+        if self.inner.log.has_lost_entries() {
             return Err(GroupError::AlreadyInitialized);
         }
         self.inner.raft.initialize(nodes).await.map_err(|error| match error {
             RaftError::APIError(InitializeError::NotAllowed(_)) => GroupError::AlreadyInitialized,
-            RaftError::APIError(InitializeError::NotInMembers(_)) => GroupError::Members,
+            RaftError::APIError(InitializeError::NotInMembers(_)) => GroupError::InvalidMembers,
             RaftError::Fatal(_) => GroupError::Fatal,
         })?;
-        if members.iter().all(|node| *node == self.inner.node) { self.lead_alone().await } else { Ok(()) }
+        if members.iter().all(|node| *node == self.inner.node) { self.lead_as_sole_member().await } else { Ok(()) }
     }
 
     /// Makes this node the leader of a group without other members. It needs no timers: it elects itself at once, and its lease never expires.
-    pub(crate) async fn lead_alone(&self) -> Result<(), GroupError> {
+    pub(crate) async fn lead_as_sole_member(&self) -> Result<(), GroupError> {
         let raft = &self.inner.raft;
         raft.runtime_config().tick(false);
-        self.inner.alone.store(true, Ordering::Relaxed);
+        self.inner.is_sole_member.store(true, Ordering::Relaxed);
         raft.trigger().elect(false).await.map_err(|_| GroupError::Fatal)?;
-        self.wait(LEAD_WAIT, |metrics| metrics.state.is_leader()).await?;
+        self.wait_for_metrics(SELF_ELECTION_TIMEOUT, |metrics| metrics.state.is_leader()).await?;
         // When the first entry of the new term is committed and applied, all earlier entries are applied too.
         match raft.ensure_linearizable(ReadPolicy::LeaseRead).await {
             Ok(_) => Ok(()),
-            Err(RaftError::APIError(_)) => Err(GroupError::NotLeader { hint: self.leader() }),
+            Err(RaftError::APIError(_)) => Err(GroupError::NotLeader { leader_hint: self.leader() }),
             Err(RaftError::Fatal(_)) => Err(GroupError::Fatal),
         }
     }
@@ -182,43 +184,43 @@ impl Group {
 
     /// The leader, if known.
     pub fn leader(&self) -> Option<NodeId> {
-        self.inner.raft.metrics().borrow_watched().current_leader.and_then(node_of)
+        self.inner.raft.metrics().borrow_watched().current_leader.and_then(from_raw_node_id)
     }
 
     /// Waits until this node leads the group, and has applied everything that was acknowledged before.
     ///
     /// # Errors
-    /// [`GroupError::Deadline`], [`GroupError::Fatal`].
+    /// [`GroupError::Timeout`], [`GroupError::Fatal`].
     ///
     /// # Cancel safety
     /// Safe.
-    pub async fn wait_lead(&self, deadline: Duration) -> Result<(), GroupError> {
-        let leads = async {
+    pub async fn wait_for_leadership(&self, timeout: Duration) -> Result<(), GroupError> {
+        let leadership = async {
             loop {
-                self.wait(deadline, |metrics| metrics.state.is_leader()).await?;
+                self.wait_for_metrics(timeout, |metrics| metrics.state.is_leader()).await?;
                 match self.read_barrier().await {
                     Ok(()) => return Ok(()),
                     Err(ReadError::Fatal) => return Err(GroupError::Fatal),
                     // The first entry of the new leader is not committed yet, or another node has become the leader.
-                    Err(ReadError::NotLeader { .. } | ReadError::NoLeader) => tokio::time::sleep(LEAD_PAUSE).await,
+                    Err(ReadError::NotLeader { .. } | ReadError::NoLeader) => tokio::time::sleep(LEADER_POLL_INTERVAL).await,
                 }
             }
         };
-        tokio::time::timeout(deadline, leads).await.unwrap_or(Err(GroupError::Deadline))
+        tokio::time::timeout(timeout, leadership).await.unwrap_or(Err(GroupError::Timeout))
     }
 
-    async fn wait(
+    async fn wait_for_metrics(
         &self,
-        deadline: Duration,
-        condition: impl Fn(&RaftMetrics<Types>) -> bool + Send,
-    ) -> Result<RaftMetrics<Types>, GroupError> {
-        let wait = self.inner.raft.wait(Some(deadline));
+        timeout: Duration,
+        condition: impl Fn(&RaftMetrics<TypeConfig>) -> bool + Send,
+    ) -> Result<RaftMetrics<TypeConfig>, GroupError> {
+        let wait = self.inner.raft.wait(Some(timeout));
         let metrics = wait.metrics(move |metrics| metrics.running_state.is_err() || condition(metrics), "condition").await;
         match metrics {
             Ok(metrics) if metrics.running_state.is_err() => Err(GroupError::Fatal),
             Ok(metrics) => Ok(metrics),
             Err(_) if self.inner.closed.load(Ordering::Relaxed) => Err(GroupError::Fatal),
-            Err(_) => Err(GroupError::Deadline),
+            Err(_) => Err(GroupError::Timeout),
         }
     }
 
@@ -226,34 +228,34 @@ impl Group {
     ///
     /// # Cancel safety
     /// If the call is cancelled, the command may still be applied.
-    pub async fn propose(&self, command: Bytes) -> Result<Proposed, ProposeError> {
-        let (done, wait) = tokio::sync::oneshot::channel();
-        self.propose_with(command, Box::new(move |outcome| drop(done.send(outcome))));
-        wait.await.unwrap_or(Err(ProposeError::UnknownOutcome))
+    pub async fn propose(&self, command: Bytes) -> Result<AppliedProposal, ProposeError> {
+        let (outcome_tx, outcome_rx) = tokio::sync::oneshot::channel();
+        self.propose_with(command, Box::new(move |outcome| drop(outcome_tx.send(outcome))));
+        outcome_rx.await.unwrap_or(Err(ProposeError::UnknownOutcome))
     }
 
-    /// Proposes a command, and calls `done` once with the outcome, at the latest when the group stops. This neither waits nor spawns a task. If a
+    /// Proposes a command, and calls `callback` once with the outcome, at the latest when the group stops. This neither waits nor spawns a task. If a
     /// limit of [`RaftOptions`] is reached, the outcome is [`ProposeError::Overloaded`]. Commands of one caller enter the log in the order of the
     /// calls.
-    pub fn propose_with(&self, command: Bytes, done: ProposeCallback) {
+    pub fn propose_with(&self, command: Bytes, callback: ProposeCallback) {
         let inner = &self.inner;
         if inner.closed.load(Ordering::Relaxed) {
-            done(Err(ProposeError::Fatal));
+            callback(Err(ProposeError::Fatal));
             return;
         }
         let options = &inner.options;
         let permit = if command.len() <= options.command_bytes_max {
-            inner.in_flight.enter(command.len(), options.proposals_in_flight_max, options.proposal_bytes_in_flight_max)
+            inner.in_flight.try_acquire(command.len(), options.proposals_in_flight_max, options.proposal_bytes_in_flight_max)
         } else {
             None
         };
         let Some(permit) = permit else {
-            done(Err(ProposeError::Overloaded));
+            callback(Err(ProposeError::Overloaded));
             return;
         };
-        let send = inner.raft.client_write_ff(Command(command), Some(Answer::new(done, permit)));
-        // The channel of openraft has more room than there are permits, so the first poll sends the command. `unconstrained` keeps tokio's
-        // cooperative budget from delaying it. If sending fails anyway, the answer is dropped, and reports an unknown outcome.
+        let send = inner.raft.client_write_ff(Command(command), Some(ProposalResponder::new(callback, permit)));
+        // The channel of openraft has more capacity than there are permits, so the first poll sends the command. `unconstrained` keeps tokio's
+        // cooperative budget from delaying it. If sending fails anyway, the responder is dropped, and reports an unknown outcome.
         if !matches!(tokio::task::unconstrained(send).now_or_never(), Some(Ok(()))) {
             tracing::debug!(group = inner.id.0, "proposal not taken by the consensus core");
         }
@@ -266,21 +268,21 @@ impl Group {
     /// Safe.
     pub async fn read_barrier(&self) -> Result<(), ReadError> {
         // Without other members this node cannot lose the leadership. It answers proposals only after applying them.
-        if self.inner.alone.load(Ordering::Relaxed) && self.is_leader() {
+        if self.inner.is_sole_member.load(Ordering::Relaxed) && self.is_leader() {
             return Ok(());
         }
-        let until = Instant::now() + self.inner.options.election_max;
+        let deadline = Instant::now() + self.inner.options.election_timeout_max;
         loop {
             return match self.inner.raft.ensure_linearizable(ReadPolicy::LeaseRead).await {
                 Ok(_) => Ok(()),
-                Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => Err(match forward_hint(&forward) {
-                    Some(hint) => ReadError::NotLeader { hint },
+                Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => Err(match leader_hint_from(&forward) {
+                    Some(leader_hint) => ReadError::NotLeader { leader_hint },
                     None => ReadError::NoLeader,
                 }),
-                // If only one other voter is reachable, a single late answer lets the lease expire, which happens on a busy machine. So
+                // If only one other voter is reachable, a single late response lets the lease expire, which happens on a busy machine. So
                 // retry for a while.
-                Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) if Instant::now() < until => {
-                    tokio::time::sleep(LEAD_PAUSE).await;
+                Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) if Instant::now() < deadline => {
+                    tokio::time::sleep(LEADER_POLL_INTERVAL).await;
                     continue;
                 }
                 Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Err(ReadError::NoLeader),
@@ -293,12 +295,12 @@ impl Group {
     ///
     /// # Errors
     /// The log cannot be read.
-    pub fn logged(&self, index: u64) -> io::Result<Option<Logged>> {
+    pub fn log_entry(&self, index: u64) -> io::Result<Option<LogEntryInfo>> {
         let entry = self.inner.log.read(index, index + 1, usize::MAX)?.pop();
-        Ok(entry.map(|entry| Logged {
+        Ok(entry.map(|entry| LogEntryInfo {
             term: entry.log_id.leader_id.term,
             members: match &entry.payload {
-                EntryPayload::Membership(members) => members.nodes().filter_map(|(node, ())| node_of(*node)).collect(),
+                EntryPayload::Membership(members) => members.nodes().filter_map(|(node, ())| from_raw_node_id(*node)).collect(),
                 _ => Vec::new(),
             },
             command: match entry.payload {
@@ -311,8 +313,8 @@ impl Group {
     /// Current state of the group.
     #[must_use]
     pub fn status(&self) -> Status {
-        let watched = self.inner.raft.metrics();
-        let metrics = watched.borrow_watched();
+        let metrics_rx = self.inner.raft.metrics();
+        let metrics = metrics_rx.borrow_watched();
         let role = match metrics.state {
             ServerState::Learner => Role::Learner,
             ServerState::Follower => Role::Follower,
@@ -325,25 +327,29 @@ impl Group {
             group: self.inner.id,
             role: if metrics.running_state.is_err() { Role::Stopped } else { role },
             term: metrics.current_term,
-            leader: metrics.current_leader.and_then(node_of),
+            leader: metrics.current_leader.and_then(from_raw_node_id),
             last_index: metrics.last_log_index,
             applied: self.inner.progress.applied.lock().log_id.map(|id| id.index),
             flushed: self.inner.log.flushed(),
             purged: self.inner.log.purged(),
-            voters: membership.voter_ids().filter_map(node_of).collect(),
-            learners: membership.learner_ids().filter_map(node_of).collect(),
+            voters: membership.voter_ids().filter_map(from_raw_node_id).collect(),
+            learners: membership.learner_ids().filter_map(from_raw_node_id).collect(),
             in_flight: self.inner.in_flight.count(),
             followers: self.followers(&metrics),
         }
     }
 
-    fn followers(&self, metrics: &RaftMetrics<Types>) -> Vec<Follower> {
-        let heard = |node: &u64| metrics.heartbeat.as_ref()?.get(node)?.as_ref();
-        let copies = metrics.replication.iter().flatten().filter(|(node, _)| **node != raw_node(self.inner.node));
-        let follower = |(node, has): (&u64, &Option<LogId>)| {
-            Some(Follower { node: node_of(*node)?, has: has.map(|id| id.index), silent: heard(node).map(|at| at.elapsed()) })
+    fn followers(&self, metrics: &RaftMetrics<TypeConfig>) -> Vec<Follower> {
+        let last_ack = |node: &u64| metrics.heartbeat.as_ref()?.get(node)?.as_ref();
+        let replicas = metrics.replication.iter().flatten().filter(|(node, _)| **node != to_raw_node_id(self.inner.node));
+        let follower = |(node, matched_index): (&u64, &Option<LogId>)| {
+            Some(Follower {
+                node: from_raw_node_id(*node)?,
+                matched_index: matched_index.map(|id| id.index),
+                since_last_ack: last_ack(node).map(|at| at.elapsed()),
+            })
         };
-        copies.filter_map(follower).collect()
+        replicas.filter_map(follower).collect()
     }
 
     /// Whether the group has stopped without being closed.
@@ -352,11 +358,11 @@ impl Group {
     }
 
     /// Position that will be on disk after a flush that starts now.
-    pub(crate) fn position(&self) -> Position {
+    pub(crate) fn applied_position(&self) -> Position {
         self.inner.progress.applied.lock().clone()
     }
 
-    /// Records that a flush has ended. `position`: result of [`Group::position`] before the flush.
+    /// Records that a flush has ended. `position`: result of [`Group::applied_position`] before the flush.
     pub(crate) fn mark_flushed(&self, position: Position) {
         let Some(id) = position.log_id else { return };
         let mut flushed = self.inner.progress.flushed.lock();
@@ -368,36 +374,37 @@ impl Group {
     }
 
     /// Limits for purging the log. `None`: nothing is flushed yet.
-    pub(crate) fn cut(&self, network: &dyn Network) -> Option<Cut> {
+    pub(crate) fn purge_bounds(&self, network: &dyn Network) -> Option<PurgeBounds> {
         let Inner { id, log, progress, options, .. } = &*self.inner;
-        let mut others: BTreeMap<NodeId, Other> = network.others(*id).into_iter().map(|other| (other.node, other)).collect();
-        for Follower { node, has, silent } in self.status().followers {
+        let mut peers: BTreeMap<NodeId, PeerProgress> = network.peer_progress(*id).into_iter().map(|peer| (peer.node, peer)).collect();
+        for Follower { node, matched_index, since_last_ack } in self.status().followers {
             // A node that was sent a snapshot needs only the log after it.
-            let copied = progress.copied.lock().get(&node).copied();
-            let up = silent.is_some_and(|silent| silent < options.election_max);
-            let other = others.entry(node).or_insert(Other { node, has: 0, up });
-            (other.has, other.up) = (other.has.max(has.max(copied).unwrap_or(0)), other.up || up);
+            let snapshot_index = progress.sent_snapshot_indexes.lock().get(&node).copied();
+            let is_reachable = since_last_ack.is_some_and(|since_last_ack| since_last_ack < options.election_timeout_max);
+            let peer = peers.entry(node).or_insert(PeerProgress { node, matched_index: 0, is_reachable });
+            (peer.matched_index, peer.is_reachable) =
+                (peer.matched_index.max(matched_index.max(snapshot_index).unwrap_or(0)), peer.is_reachable || is_reachable);
         }
-        let others: Vec<Other> = others.into_values().collect();
-        Some(Cut::of(*id, log.purged().unwrap_or(0), log.flushed()?, &others, |from| log.bytes_since(from)))
+        let peers: Vec<PeerProgress> = peers.into_values().collect();
+        Some(PurgeBounds::compute(*id, log.purged().unwrap_or(0), log.flushed()?, &peers, |from| log.bytes_since(from)))
     }
 
-    /// Purges the log up to `safe`, an index that [`Group::cut`] allows. Does nothing if that would remove fewer than `step_entries`
+    /// Purges the log up to `upto`, an index that [`Group::purge_bounds`] allows. Does nothing if that would remove fewer than `step_entries`
     /// entries, because each purge writes a range tombstone.
     ///
     /// # Errors
-    /// [`GroupError::Deadline`]: the next call will retry. [`GroupError::Fatal`].
-    pub(crate) async fn purge(&self, safe: u64, step_entries: u64) -> Result<(), GroupError> {
+    /// [`GroupError::Timeout`]: the next call will retry. [`GroupError::Fatal`].
+    pub(crate) async fn purge(&self, upto: u64, step_entries: u64) -> Result<(), GroupError> {
         let start = self.inner.log.purged().map_or(0, |index| index + 1);
-        if (safe + 1).saturating_sub(start) < step_entries {
+        if (upto + 1).saturating_sub(start) < step_entries {
             return Ok(());
         }
         let fatal = |_| GroupError::Fatal;
-        let covered = move |metrics: &RaftMetrics<Types>| metrics.snapshot.is_some_and(|id| id.index >= safe);
+        let is_covered = move |metrics: &RaftMetrics<TypeConfig>| metrics.snapshot.is_some_and(|id| id.index >= upto);
         self.inner.raft.trigger().snapshot().await.map_err(fatal)?;
-        self.wait(PURGE_WAIT, covered).await?;
-        self.inner.raft.trigger().purge_log(safe).await.map_err(fatal)?;
-        self.wait(PURGE_WAIT, move |metrics| metrics.purged.is_some_and(|id| id.index >= safe)).await.map(drop)
+        self.wait_for_metrics(PURGE_TIMEOUT, is_covered).await?;
+        self.inner.raft.trigger().purge_log(upto).await.map_err(fatal)?;
+        self.wait_for_metrics(PURGE_TIMEOUT, move |metrics| metrics.purged.is_some_and(|id| id.index >= upto)).await.map(drop)
     }
 
     /// Stops the group. Proposals in flight are answered, perhaps with an unknown outcome. The rows of the group stay.
@@ -407,7 +414,7 @@ impl Group {
             tracing::warn!(group = self.inner.id.0, err = %error, "group did not stop cleanly");
         }
         // The task of the state machine may still be applying committed entries. It must end before the group is opened again.
-        if self.inner.progress.gone.acquire().await.is_ok() {
+        if self.inner.progress.adapter_dropped.acquire().await.is_ok() {
             tracing::error!(group = self.inner.id.0, "closing mark of a state machine gave a permit");
         }
         self.inner.progress.running.store(false, Ordering::Relaxed);

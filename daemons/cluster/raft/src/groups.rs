@@ -10,33 +10,33 @@ use futures_util::{StreamExt, TryStreamExt};
 use openraft::{Config, SnapshotPolicy};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use wk_store::limits::PURGE_STEPS_BYTES_MAX;
-use wk_store::{GroupId, LogBackend, LogWriter, Staged, StoreError};
+use wk_store::limits::UNPURGED_LOG_BYTES_MAX;
+use wk_store::{GroupId, LogBackend, LogWriter, StagedSnapshot, StoreError};
 use wk_types::NodeId;
 
-use crate::adapter::{Adapter, FatalHook, Position, Progress};
+use crate::adapter::{FatalHook, Position, Progress, StateMachineAdapter};
 use crate::append;
 use crate::codec;
-use crate::copy;
 use crate::error::{GroupError, OpenError};
-use crate::group::{Group, Inner, Raft, is_alone};
-use crate::limits::{COPY_WAIT, CORE_CHANNEL_SPARE, LAST_PURGE_STEP_ENTRIES, OPEN_CONCURRENCY};
+use crate::group::{Group, Inner, Raft, is_sole_member};
+use crate::limits::{CORE_CHANNEL_SPARE, FINAL_PURGE_STEP_ENTRIES, OPEN_CONCURRENCY, SNAPSHOT_TIMEOUT};
 use crate::log_store::GroupLog;
-use crate::log_store::mark::{Mark, unknown};
-use crate::machine::{MachineError, StateMachine};
+use crate::log_store::defects::{ReplicaDefects, unknown_log_id};
 use crate::network::{Frames, Network, NetworkError, Replies, RpcKind};
 use crate::options::RaftOptions;
-use crate::peer::{self, Peers};
+use crate::peer::{self, PeerFactory};
 use crate::purge;
-use crate::types::{StoredMembership, raw_node};
-use threads::Threads;
+use crate::snapshot;
+use crate::state_machine::{MachineError, StateMachine};
+use crate::types::{StoredMembership, to_raw_node_id};
+use threads::GroupThreads;
 
-pub use threads::Pulse;
+pub use threads::ThreadProbe;
 
 mod threads;
 
 /// State of a group in this process.
-enum Slot {
+enum GroupState {
     Opening,
     Open(Group),
     /// The group was closed. The position is the last one on disk, because later applied entries may not survive a crash.
@@ -50,9 +50,9 @@ struct Shared {
     network: Arc<dyn Network>,
     options: Arc<RaftOptions>,
     config: Arc<Config>,
-    fatal: FatalHook,
-    threads: Threads,
-    slots: Mutex<BTreeMap<GroupId, Slot>>,
+    on_fatal: FatalHook,
+    threads: GroupThreads,
+    states: Mutex<BTreeMap<GroupId, GroupState>>,
 }
 
 /// All open groups of this node. Clones share them, and may be used on any thread.
@@ -72,7 +72,7 @@ impl Groups {
     /// Creates an empty set of groups. If a state machine fails later, the process is aborted.
     ///
     /// # Errors
-    /// [`OpenError::Options`], [`OpenError::Threads`].
+    /// [`OpenError::InvalidOptions`], [`OpenError::SpawnThreads`].
     pub fn new(
         node: NodeId,
         log: Arc<dyn LogBackend>,
@@ -80,22 +80,22 @@ impl Groups {
         network: Arc<dyn Network>,
         options: &RaftOptions,
     ) -> Result<Self, OpenError> {
-        Self::with_fatal(node, log, writer, network, options, Arc::new(abort))
+        Self::with_fatal_hook(node, log, writer, network, options, Arc::new(abort))
     }
 
-    /// Like [`Groups::new`], but calls `fatal` when a state machine fails. Outside of tests it must end the process.
+    /// Like [`Groups::new`], but calls `on_fatal` when a state machine fails. Outside of tests it must end the process.
     ///
     /// # Errors
     /// See [`Groups::new`].
-    pub fn with_fatal(
+    pub fn with_fatal_hook(
         node: NodeId,
         log: Arc<dyn LogBackend>,
         writer: LogWriter,
         network: Arc<dyn Network>,
         options: &RaftOptions,
-        fatal: FatalHook,
+        on_fatal: FatalHook,
     ) -> Result<Self, OpenError> {
-        let config = engine_config(options)?;
+        let config = openraft_config(options)?;
         let shared = Shared {
             node,
             backend: log,
@@ -103,9 +103,9 @@ impl Groups {
             network,
             options: Arc::new(options.clone()),
             config: Arc::new(config),
-            fatal,
-            threads: Threads::start(options.threads).map_err(OpenError::Threads)?,
-            slots: Mutex::new(BTreeMap::new()),
+            on_fatal,
+            threads: GroupThreads::start(options.threads).map_err(OpenError::SpawnThreads)?,
+            states: Mutex::new(BTreeMap::new()),
         };
         Ok(Self { shared: Arc::new(shared) })
     }
@@ -120,40 +120,40 @@ impl Groups {
     /// # Cancel safety
     /// After a cancelled call, this process cannot open the group any more.
     pub async fn open(&self, id: GroupId, machine: Box<dyn StateMachine>) -> Result<Group, OpenError> {
-        let before = self.reserve(id)?;
-        let opened = match self.shared.threads.of(id) {
-            None => self.build(id, machine, before.clone()).await,
+        let prior_flushed = self.reserve(id)?;
+        let opened = match self.shared.threads.runtime_for(id) {
+            None => self.build(id, machine, prior_flushed.clone()).await,
             // All tasks of the group must start on its thread, because they stay on the thread on which they start.
             Some(thread) => {
-                let (this, before) = (self.clone(), before.clone());
-                let built = thread.spawn(async move { this.build(id, machine, before).await }).await;
-                built.unwrap_or_else(|error| Err(OpenError::State { group: id, detail: error.to_string() }))
+                let (this, prior_flushed) = (self.clone(), prior_flushed.clone());
+                let built = thread.spawn(async move { this.build(id, machine, prior_flushed).await }).await;
+                built.unwrap_or_else(|error| Err(OpenError::UnreadableState { group: id, detail: error.to_string() }))
             }
         };
-        let slot = match (&opened, before) {
-            (Ok(group), _) => Some(Slot::Open(group.clone())),
-            (Err(_), Some(flushed)) => Some(Slot::Closed(flushed)),
+        let state = match (&opened, prior_flushed) {
+            (Ok(group), _) => Some(GroupState::Open(group.clone())),
+            (Err(_), Some(flushed)) => Some(GroupState::Closed(flushed)),
             (Err(_), None) => None,
         };
-        let mut slots = self.shared.slots.lock();
-        match slot {
-            Some(slot) => slots.insert(id, slot),
-            None => slots.remove(&id),
+        let mut states = self.shared.states.lock();
+        match state {
+            Some(state) => states.insert(id, state),
+            None => states.remove(&id),
         };
-        drop(slots);
+        drop(states);
         opened
     }
 
     /// Marks a group as being opened. If the group was open before, returns its last position on disk.
     fn reserve(&self, id: GroupId) -> Result<Option<Position>, OpenError> {
-        let mut slots = self.shared.slots.lock();
-        let before = match slots.get(&id) {
+        let mut states = self.shared.states.lock();
+        let prior_flushed = match states.get(&id) {
             None => None,
-            Some(Slot::Closed(flushed)) => Some(flushed.clone()),
-            Some(Slot::Opening | Slot::Open(_)) => return Err(OpenError::AlreadyOpen(id)),
+            Some(GroupState::Closed(flushed)) => Some(flushed.clone()),
+            Some(GroupState::Opening | GroupState::Open(_)) => return Err(OpenError::AlreadyOpen(id)),
         };
-        slots.insert(id, Slot::Opening);
-        Ok(before)
+        states.insert(id, GroupState::Opening);
+        Ok(prior_flushed)
     }
 
     /// Checks that the log has all entries that the state machine has applied.
@@ -163,79 +163,86 @@ impl Groups {
     /// lost, and then this node does not know what it had confirmed. So it does not vote until a leader has told it which entries are
     /// committed.
     async fn check_log(&self, id: GroupId, log: &GroupLog, machine: &mut dyn StateMachine) -> Result<(), OpenError> {
-        let state = |detail: String| OpenError::State { group: id, detail };
-        let ask = || log.set_mark(Mark { needed: Some(unknown()), ..log.mark() });
+        let state_error = |detail: String| OpenError::UnreadableState { group: id, detail };
+        let mark_log_lost = || log.set_defects(ReplicaDefects { required_log_id: Some(unknown_log_id()), ..log.defects() });
         if self.shared.options.log_lost {
-            return ask().await.map_err(|error| state(error.to_string()));
+            return mark_log_lost().await.map_err(|error| state_error(error.to_string()));
         }
-        let Some(record) = machine.applied().map_err(|error| state(error.to_string()))? else { return Ok(()) };
-        let (applied, membership) = codec::applied_decode(record).ok_or_else(|| state("applied record has an unknown shape".into()))?;
+        let Some(record) = machine.applied_record().map_err(|error| state_error(error.to_string()))? else { return Ok(()) };
+        let (applied, membership) =
+            codec::applied_decode(record).ok_or_else(|| state_error("applied record has an unknown shape".into()))?;
         let Some(applied) = applied.filter(|applied| !log.covers(applied)) else { return Ok(()) };
-        let (accepted, us) = (self.shared.options.accept_log_loss, raw_node(self.shared.node));
-        if !membership.membership().voter_ids().eq([us]) {
-            return if accepted { Ok(()) } else { ask().await.map_err(|error| state(error.to_string())) };
+        let (loss_accepted, local_id) = (self.shared.options.accept_log_loss, to_raw_node_id(self.shared.node));
+        if !membership.membership().voter_ids().eq([local_id]) {
+            return if loss_accepted { Ok(()) } else { mark_log_lost().await.map_err(|error| state_error(error.to_string())) };
         }
-        if !accepted {
-            return Err(OpenError::Behind { group: id, applied: applied.index });
+        if !loss_accepted {
+            return Err(OpenError::LogBehindState { group: id, applied: applied.index });
         }
-        log.vote_from(&applied, us);
+        log.restore_vote(&applied, local_id);
         Ok(())
     }
 
     /// Removes the state and the log, because the other nodes have different entries. This node then gets a snapshot.
-    async fn empty(log: &GroupLog, machine: &mut dyn StateMachine) -> Result<(), MachineError> {
-        let (rows, nothing) = (machine.rows(), codec::applied_encode(None, &StoredMembership::default()));
-        let failed = |error: StoreError| MachineError::new("remove a state that the others do not have", error);
-        let emptied = tokio::task::spawn_blocking(move || rows.install(Staged::default(), &nothing)).await;
-        emptied.map_err(|error| MachineError::new("remove a state that the others do not have", error))?.map_err(failed)?;
-        machine.replaced()?;
-        let mark = Mark { needed: Some(unknown()), void: false, ..log.mark() };
-        log.clear(mark).await.map_err(|error| MachineError::new("remove a log that the others do not have", error))
+    async fn reset_replica(log: &GroupLog, machine: &mut dyn StateMachine) -> Result<(), MachineError> {
+        let (rows, empty_record) = (machine.rows(), codec::applied_encode(None, &StoredMembership::default()));
+        let map_error = |error: StoreError| MachineError::new("remove a state that the others do not have", error);
+        let emptied = tokio::task::spawn_blocking(move || rows.install(StagedSnapshot::default(), &empty_record)).await;
+        emptied.map_err(|error| MachineError::new("remove a state that the others do not have", error))?.map_err(map_error)?;
+        machine.on_snapshot_installed()?;
+        let defects = ReplicaDefects { required_log_id: Some(unknown_log_id()), is_abandoned: false, ..log.defects() };
+        log.clear(defects).await.map_err(|error| MachineError::new("remove a log that the others do not have", error))
     }
 
-    async fn build(&self, id: GroupId, mut machine: Box<dyn StateMachine>, mut before: Option<Position>) -> Result<Group, OpenError> {
+    async fn build(
+        &self,
+        id: GroupId,
+        mut machine: Box<dyn StateMachine>,
+        mut prior_flushed: Option<Position>,
+    ) -> Result<Group, OpenError> {
         let shared = &self.shared;
-        let state = |detail: &dyn std::fmt::Display| OpenError::State { group: id, detail: detail.to_string() };
+        let state_error = |detail: &dyn std::fmt::Display| OpenError::UnreadableState { group: id, detail: detail.to_string() };
         let rows = machine.rows();
-        let failed = |error| state(&format!("{error}: {}", copy::cause(&error)));
-        if rows.is_begun().map_err(failed)? {
-            let place = rows.clone();
-            let resumed = tokio::task::spawn_blocking(move || place.resume()).await.map_err(|error| state(&error))?;
-            resumed.map_err(failed)?;
+        let map_error = |error| state_error(&format!("{error}: {}", snapshot::source_text(&error)));
+        if rows.has_pending_install().map_err(map_error)? {
+            let owned_rows = rows.clone();
+            let resumed = tokio::task::spawn_blocking(move || owned_rows.resume_install()).await.map_err(|error| state_error(&error))?;
+            resumed.map_err(map_error)?;
         }
-        let log = GroupLog::open(id, Arc::clone(&shared.backend), shared.writer.clone()).map_err(|error| state(&error))?;
-        if log.mark().void {
-            Self::empty(&log, &mut *machine).await.map_err(|error| state(&error))?;
-            before = None;
+        let log = GroupLog::open(id, Arc::clone(&shared.backend), shared.writer.clone()).map_err(|error| state_error(&error))?;
+        if log.defects().is_abandoned {
+            Self::reset_replica(&log, &mut *machine).await.map_err(|error| state_error(&error))?;
+            prior_flushed = None;
         }
         self.check_log(id, &log, &mut *machine).await?;
         let progress = Arc::new(Progress::default());
-        let adapter = Adapter {
+        let adapter = StateMachineAdapter {
             group: id,
             machine: Mutex::new(machine),
             rows: rows.clone(),
             progress: Arc::clone(&progress),
             log: log.clone(),
-            fatal: Arc::clone(&shared.fatal),
+            on_fatal: Arc::clone(&shared.on_fatal),
             // After a start of the process, everything in the database is on disk.
-            trust_applied: before.is_none(),
+            applied_is_durable: prior_flushed.is_none(),
         };
-        if let Some(flushed) = before {
+        if let Some(flushed) = prior_flushed {
             if let Some(id) = flushed.log_id {
                 log.set_flushed(id.index);
             }
             *progress.flushed.lock() = flushed;
         }
         let network = Arc::clone(&shared.network);
-        let peers = Peers { group: id, network, rows: rows.clone(), log: log.clone(), progress: Arc::clone(&progress) };
+        let peer_factory = PeerFactory { group: id, network, rows: rows.clone(), log: log.clone(), progress: Arc::clone(&progress) };
         let config = Arc::clone(&shared.config);
-        let woke = log.may_follow_another(raw_node(shared.node)).then(Instant::now);
-        let raft = Box::pin(Raft::build(raw_node(shared.node), config, peers, log.clone(), adapter)).await;
-        let raft = raft.map_err(|error| state(&error))?;
+        let restarted_at = log.may_have_promised_vote(to_raw_node_id(shared.node)).then(Instant::now);
+        let raft = Box::pin(Raft::build(to_raw_node_id(shared.node), config, peer_factory, log.clone(), adapter)).await;
+        let raft = raft.map_err(|error| state_error(&error))?;
         progress.running.store(true, Ordering::Relaxed);
         raft.run();
         let node = shared.node;
-        let alone = raft.with_raft_state(move |state| is_alone(state.membership_state.effective().membership(), node)).await;
+        let sole_member =
+            raft.with_raft_state(move |state_error| is_sole_member(state_error.membership_state.effective().membership(), node)).await;
         let inner = Inner {
             id,
             node,
@@ -246,15 +253,15 @@ impl Groups {
             rows,
             options: Arc::clone(&shared.options),
             in_flight: Arc::default(),
-            alone: AtomicBool::new(false),
+            is_sole_member: AtomicBool::new(false),
             closed: AtomicBool::new(false),
-            woke,
+            restarted_at,
         };
         let group = Group { inner: Arc::new(inner) };
-        if alone.map_err(|error| state(&error))? {
-            group.lead_alone().await.map_err(|error| state(&error))?;
+        if sole_member.map_err(|error| state_error(&error))? {
+            group.lead_as_sole_member().await.map_err(|error| state_error(&error))?;
         } else {
-            group.leave_solitude();
+            group.enable_ticks();
         }
         Ok(group)
     }
@@ -267,8 +274,8 @@ impl Groups {
 
     #[must_use]
     pub fn get(&self, id: GroupId) -> Option<Group> {
-        match self.shared.slots.lock().get(&id) {
-            Some(Slot::Open(group)) => Some(group.clone()),
+        match self.shared.states.lock().get(&id) {
+            Some(GroupState::Open(group)) => Some(group.clone()),
             _ => None,
         }
     }
@@ -276,17 +283,17 @@ impl Groups {
     /// All open groups, sorted by number.
     #[must_use]
     pub fn list(&self) -> Vec<Group> {
-        let slots = self.shared.slots.lock();
-        let open = slots.values().filter_map(|slot| match slot {
-            Slot::Open(group) => Some(group.clone()),
-            Slot::Opening | Slot::Closed(_) => None,
+        let states = self.shared.states.lock();
+        let open = states.values().filter_map(|state| match state {
+            GroupState::Open(group) => Some(group.clone()),
+            GroupState::Opening | GroupState::Closed(_) => None,
         });
         open.collect()
     }
 
-    /// Returns a [`Pulse`], which checks whether the threads of the groups respond.
-    pub fn pulse(&self) -> Pulse {
-        self.shared.threads.pulse()
+    /// Returns a [`ThreadProbe`], which checks whether the threads of the groups respond.
+    pub fn thread_probe(&self) -> ThreadProbe {
+        self.shared.threads.probe()
     }
 
     /// Answers a call of another node. May run on any thread.
@@ -302,7 +309,7 @@ impl Groups {
     pub fn serve_append(&self, group: GroupId, frames: Frames) -> Replies {
         match self.get(group) {
             Some(group) => {
-                let _thread = group.runtime().enter();
+                let _runtime_guard = group.runtime().enter();
                 append::serve(&group, frames)
             }
             None => Box::pin(futures_util::stream::iter([Err(NetworkError::Refused)])),
@@ -316,9 +323,9 @@ impl Groups {
     ///
     /// # Cancel safety
     /// After a cancelled call, the group is either unchanged, or has the complete snapshot.
-    pub async fn serve_copy(&self, group: GroupId, frames: Frames) -> Result<Bytes, NetworkError> {
+    pub async fn serve_snapshot(&self, group: GroupId, frames: Frames) -> Result<Bytes, NetworkError> {
         let group = self.get(group).ok_or(NetworkError::Refused)?;
-        copy::serve(&group, frames).await
+        snapshot::serve(&group, frames).await
     }
 
     /// Calls `flush` to flush the data database, and then purges the log entries that are no longer needed. Call it regularly, and when much
@@ -330,7 +337,7 @@ impl Groups {
     /// # Cancel safety
     /// Safe: a later call purges the rest.
     pub async fn flush_and_purge<E, F: Future<Output = Result<(), E>>>(&self, flush: impl FnOnce() -> F) -> Result<(), E> {
-        self.flush_and_purge_from(self.shared.options.purge_step_entries, flush).await
+        self.flush_and_purge_with_step(self.shared.options.purge_step_entries, flush).await
     }
 
     /// Like [`Groups::flush_and_purge`], but also purges smaller parts. Call it at the end of the process, so that the next start has less to replay.
@@ -340,30 +347,31 @@ impl Groups {
     ///
     /// # Cancel safety
     /// See [`Groups::flush_and_purge`].
-    pub async fn flush_and_purge_last<E, F: Future<Output = Result<(), E>>>(&self, flush: impl FnOnce() -> F) -> Result<(), E> {
-        self.flush_and_purge_from(self.shared.options.purge_step_entries.min(LAST_PURGE_STEP_ENTRIES), flush).await
+    pub async fn final_flush_and_purge<E, F: Future<Output = Result<(), E>>>(&self, flush: impl FnOnce() -> F) -> Result<(), E> {
+        self.flush_and_purge_with_step(self.shared.options.purge_step_entries.min(FINAL_PURGE_STEP_ENTRIES), flush).await
     }
 
-    async fn flush_and_purge_from<E, F: Future<Output = Result<(), E>>>(
+    async fn flush_and_purge_with_step<E, F: Future<Output = Result<(), E>>>(
         &self,
         step_entries: u64,
         flush: impl FnOnce() -> F,
     ) -> Result<(), E> {
-        let marks: Vec<(Group, Position)> = self.list().into_iter().map(|group| (group.clone(), group.position())).collect();
+        let positions: Vec<(Group, Position)> = self.list().into_iter().map(|group| (group.clone(), group.applied_position())).collect();
         flush().await?;
-        for (group, position) in &marks {
+        for (group, position) in &positions {
             group.mark_flushed(position.clone());
         }
-        let cuts = marks.iter().filter_map(|(group, _)| group.cut(&*self.shared.network)).collect();
-        let purges =
-            purge::within(cuts, self.shared.options.log_budget_bytes).into_iter().filter_map(|(id, upto)| Some((self.get(id)?, upto)));
-        let share = PURGE_STEPS_BYTES_MAX / marks.len().max(1) as u64;
+        let bounds = positions.iter().filter_map(|(group, _)| group.purge_bounds(&*self.shared.network)).collect();
+        let purges = purge::plan_within_budget(bounds, self.shared.options.log_budget_bytes)
+            .into_iter()
+            .filter_map(|(id, upto)| Some((self.get(id)?, upto)));
+        let group_budget_bytes = UNPURGED_LOG_BYTES_MAX / positions.len().max(1) as u64;
         let purges = purges.map(|(group, upto)| async move {
-            let step_entries = if group.inner.log.bytes_since(0) > share { 1 } else { step_entries };
+            let step_entries = if group.inner.log.bytes_since(0) > group_budget_bytes { 1 } else { step_entries };
             match group.purge(upto, step_entries).await {
                 Ok(()) => {}
                 // A stopped group is reported by `Group::has_failed`. If a group is slow, the next call purges it.
-                Err(GroupError::Fatal | GroupError::Deadline) => tracing::debug!(group = group.id().0, "log not purged this time"),
+                Err(GroupError::Fatal | GroupError::Timeout) => tracing::debug!(group = group.id().0, "log not purged this time"),
                 Err(error) => tracing::warn!(group = group.id().0, err = %error, "log not purged"),
             }
         });
@@ -372,8 +380,8 @@ impl Groups {
     }
 
     /// Whether any group has entries that the other nodes do not have. Such a group accepts no more entries.
-    pub fn any_differs(&self) -> bool {
-        self.list().iter().any(Group::differs)
+    pub fn any_diverged(&self) -> bool {
+        self.list().iter().any(Group::has_diverged)
     }
 
     /// Marks all groups whose entries differ from those of the other nodes. The next start removes their state, and gets snapshots. `now_ms`: ms
@@ -381,10 +389,10 @@ impl Groups {
     ///
     /// # Errors
     /// [`GroupError::Fatal`]: the log cannot be written. The next process will find the difference again.
-    pub async fn give_up(&self, now_ms: i64) -> Result<(), GroupError> {
-        for group in self.list().into_iter().filter(Group::differs) {
-            let mark = Mark { needed: Some(unknown()), void: true, lost_ms: now_ms };
-            group.inner.log.set_mark(mark).await.map_err(|_| GroupError::Fatal)?;
+    pub async fn abandon_diverged(&self, now_ms: i64) -> Result<(), GroupError> {
+        for group in self.list().into_iter().filter(Group::has_diverged) {
+            let defects = ReplicaDefects { required_log_id: Some(unknown_log_id()), is_abandoned: true, diverged_at_ms: now_ms };
+            group.inner.log.set_defects(defects).await.map_err(|_| GroupError::Fatal)?;
         }
         Ok(())
     }
@@ -394,7 +402,7 @@ impl Groups {
         let Some(group) = self.get(id) else { return };
         group.shutdown().await;
         let flushed = group.inner.progress.flushed.lock().clone();
-        self.shared.slots.lock().insert(id, Slot::Closed(flushed));
+        self.shared.states.lock().insert(id, GroupState::Closed(flushed));
     }
 
     /// Stops all groups. Proposals in flight are answered, perhaps with an unknown outcome. The caller should flush first.
@@ -404,13 +412,13 @@ impl Groups {
     }
 }
 
-fn engine_config(options: &RaftOptions) -> Result<Config, OpenError> {
+fn openraft_config(options: &RaftOptions) -> Result<Config, OpenError> {
     let millis = |duration: std::time::Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let config = Config {
         cluster_name: "wukongim".into(),
-        heartbeat_interval: millis(options.heartbeat),
-        election_timeout_min: millis(options.election_min),
-        election_timeout_max: millis(options.election_max),
+        heartbeat_interval: millis(options.heartbeat_interval),
+        election_timeout_min: millis(options.election_timeout_min),
+        election_timeout_max: millis(options.election_timeout_max),
         enable_pre_vote: Some(options.pre_vote),
         max_payload_entries: options.append_entries_max,
         api_channel_size: Some((options.proposals_in_flight_max + CORE_CHANNEL_SPARE) as u64),
@@ -419,14 +427,14 @@ fn engine_config(options: &RaftOptions) -> Result<Config, OpenError> {
         max_in_snapshot_log_to_keep: u64::MAX,
         // A restarted leader must be elected again, so that it learns which entries are committed before it serves.
         enable_leader_restore: Some(false),
-        install_snapshot_timeout: millis(COPY_WAIT),
+        install_snapshot_timeout: millis(SNAPSHOT_TIMEOUT),
         // A follower may come back with an older disk. The leader then sends the missing entries again.
         allow_log_reversion: Some(true),
         // Enabled for each group with several members when it is opened.
         enable_tick: false,
         ..Config::default()
     };
-    config.validate().map_err(|error| OpenError::Options(error.to_string()))
+    config.validate().map_err(|error| OpenError::InvalidOptions(error.to_string()))
 }
 
 impl std::fmt::Debug for Groups {

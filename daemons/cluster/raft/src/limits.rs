@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 /// Size of the entries that a group keeps in memory for its followers, although they are durable and applied. Unit: bytes.
-pub(crate) const TAIL_KEEP_BYTES: usize = 64 << 10;
+pub(crate) const TAIL_RETAIN_BYTES: usize = 64 << 10;
 /// Number of entries that a group keeps in memory for its followers, although they are durable and applied.
-pub(crate) const TAIL_KEEP_ENTRIES: usize = 128;
+pub(crate) const TAIL_RETAIN_ENTRIES: usize = 128;
 /// Maximum size of the entries in memory. Above it, durable entries are dropped even if they are not applied yet. Unit: bytes.
 pub(crate) const TAIL_BYTES_MAX: usize = 16 << 20;
 /// Maximum size of one read of the log. Unit: bytes.
@@ -19,16 +19,16 @@ pub(crate) const CORE_CHANNEL_SPARE: usize = 4096;
 /// Number of groups that are opened in parallel at the start. Source: `docs/cluster.md` §4.
 pub(crate) const OPEN_CONCURRENCY: usize = 64;
 /// Minimum number of entries to purge when the process stops. Replaying fewer entries costs less than writing a range tombstone at each stop.
-pub(crate) const LAST_PURGE_STEP_ENTRIES: u64 = 64;
+pub(crate) const FINAL_PURGE_STEP_ENTRIES: u64 = 64;
 /// Time limit for each step of a purge. After it, the next round retries.
-pub(crate) const PURGE_WAIT: Duration = Duration::from_secs(2);
+pub(crate) const PURGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for sending the snapshot of a group. If the other node is lost, the connection ends earlier.
-pub(crate) const COPY_WAIT: Duration = Duration::from_secs(3600);
+pub(crate) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Number of snapshot frames that are read or staged in advance.
-pub(crate) const COPY_FRAMES_AHEAD: usize = 4;
+pub(crate) const SNAPSHOT_FRAMES_BUFFERED: usize = 4;
 /// Pause before checking again whether the leader can serve reads.
-pub(crate) const LEAD_PAUSE: Duration = Duration::from_millis(20);
+pub(crate) const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time in which the only voter of a group must become its leader after a start.
-pub(crate) const LEAD_WAIT: Duration = Duration::from_secs(30);
+pub(crate) const SELF_ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
-const _: () = assert!(TAIL_KEEP_BYTES < TAIL_BYTES_MAX, "the idle tail is part of the whole tail");
+const _: () = assert!(TAIL_RETAIN_BYTES < TAIL_BYTES_MAX, "the idle tail is part of the whole tail");

@@ -16,12 +16,12 @@ use parking_lot::Mutex;
 use wk_store::{Durability, GroupId, LogBackend, LogItem, LogWrite, LogWriter, MetaTag, StoreError};
 
 use crate::codec;
-use crate::limits::{READ_CHUNK_BYTES, TAIL_BYTES_MAX, TAIL_KEEP_BYTES, TAIL_KEEP_ENTRIES};
-use crate::types::{LogId, RawEntry, Types, Vote};
-use mark::Mark;
-use sizes::Sizes;
+use crate::limits::{READ_CHUNK_BYTES, TAIL_BYTES_MAX, TAIL_RETAIN_BYTES, TAIL_RETAIN_ENTRIES};
+use crate::types::{LogId, RawEntry, TypeConfig, Vote};
+use defects::ReplicaDefects;
+use sizes::SizeIndex;
 
-pub(crate) mod mark;
+pub(crate) mod defects;
 mod sizes;
 
 #[derive(Debug, Default)]
@@ -41,15 +41,15 @@ struct State {
     applied_end: u64,
     /// Number of truncations. A write that began before a truncation does not prove that later entries are on disk.
     generation: u64,
-    sizes: Sizes,
+    sizes: SizeIndex,
     /// Last index that may be purged, because the data database has flushed all entries up to it.
     flushed: Option<u64>,
-    mark: Mark,
+    defects: ReplicaDefects,
 }
 
 impl State {
     /// INVARIANT: the entries in `tail` have no gaps, and end at `last`.
-    fn check(&self) {
+    fn check_invariants(&self) {
         if let Some((newest, _)) = self.tail.back() {
             debug_assert_eq!(Some(newest.log_id), self.last, "tail must end at the last entry");
         }
@@ -61,12 +61,12 @@ impl State {
     }
 
     /// Entries of the range `from..to` that are in memory. Stops after `bytes_max`, but returns at least one entry.
-    fn newest(&self, from: u64, to: u64, bytes_max: usize) -> Vec<(RawEntry, usize)> {
+    fn tail_range(&self, from: u64, to: u64, bytes_max: usize) -> Vec<(RawEntry, usize)> {
         let offset = |index: u64| {
             let offset = usize::try_from(index.saturating_sub(self.tail_start())).unwrap_or(usize::MAX);
             offset.min(self.tail.len())
         };
-        budget(self.tail.range(offset(from)..offset(to).max(offset(from))), bytes_max)
+        take_within_budget(self.tail.range(offset(from)..offset(to).max(offset(from))), bytes_max)
     }
 
     fn push(&mut self, entry: RawEntry, bytes: usize) {
@@ -80,9 +80,9 @@ impl State {
     fn evict(&mut self) {
         while let Some((oldest, bytes)) = self.tail.front() {
             let index = oldest.log_id.index;
-            let over = self.tail_bytes > TAIL_KEEP_BYTES || self.tail.len() > TAIL_KEEP_ENTRIES;
-            let idle = index < self.applied_end && over;
-            if index >= self.durable_end || !(idle || self.tail_bytes > TAIL_BYTES_MAX) {
+            let is_over_limit = self.tail_bytes > TAIL_RETAIN_BYTES || self.tail.len() > TAIL_RETAIN_ENTRIES;
+            let is_evictable = index < self.applied_end && is_over_limit;
+            if index >= self.durable_end || !(is_evictable || self.tail_bytes > TAIL_BYTES_MAX) {
                 return;
             }
             self.tail_bytes -= bytes;
@@ -113,10 +113,10 @@ impl GroupLog {
     /// Reads the state of the log from the database.
     pub(crate) fn open(group: GroupId, backend: Arc<dyn LogBackend>, writer: LogWriter) -> io::Result<Self> {
         let meta = |tag| backend.meta(group, tag).map_err(io::Error::other);
-        let vote = decode(meta(MetaTag::Vote)?, codec::vote_decode, "vote")?;
-        let committed = decode(meta(MetaTag::Committed)?, codec::log_id_decode, "committed id")?;
-        let purged = decode(meta(MetaTag::Purged)?, codec::log_id_decode, "purged id")?;
-        let mark = decode(meta(MetaTag::Mark)?, mark::decode, "mark")?.unwrap_or_default();
+        let vote = decode_meta(meta(MetaTag::Vote)?, codec::vote_decode, "vote")?;
+        let committed = decode_meta(meta(MetaTag::Committed)?, codec::log_id_decode, "committed id")?;
+        let purged = decode_meta(meta(MetaTag::Purged)?, codec::log_id_decode, "purged id")?;
+        let defects = decode_meta(meta(MetaTag::Defects)?, defects::decode, "mark")?.unwrap_or_default();
         let start = next_index(purged.as_ref());
         let last = match backend.bounds(group, start).map_err(io::Error::other)? {
             None => purged,
@@ -126,15 +126,15 @@ impl GroupLog {
             Some(bounds) => {
                 let newest = backend.entries(group, bounds.last, bounds.last + 1, usize::MAX).map_err(io::Error::other)?;
                 let (index, value) = newest.into_iter().next().ok_or_else(|| io::Error::other("last entry is missing"))?;
-                Some(codec::entry_decode(index, value).ok_or_else(|| broken("entry", index))?.log_id)
+                Some(codec::entry_decode(index, value).ok_or_else(|| malformed_error("entry", index))?.log_id)
             }
         };
-        let mut sizes = Sizes::default();
+        let mut sizes = SizeIndex::default();
         if last > purged {
-            sizes.add(start, backend.bytes(group, start));
+            sizes.add(start, backend.bytes_since(group, start));
         }
-        let state = State { vote, committed, purged, last, durable_end: next_index(last.as_ref()), sizes, mark, ..State::default() };
-        state.check();
+        let state = State { vote, committed, purged, last, durable_end: next_index(last.as_ref()), sizes, defects, ..State::default() };
+        state.check_invariants();
         Ok(Self { shared: Arc::new(Shared { group, backend, writer, state: Mutex::new(state) }) })
     }
 
@@ -155,7 +155,7 @@ impl GroupLog {
     }
 
     /// Whether this node may have promised to follow another leader. If it was the last leader itself, it has made no such promise.
-    pub(crate) fn may_follow_another(&self, node: u64) -> bool {
+    pub(crate) fn may_have_promised_vote(&self, node: u64) -> bool {
         self.vote().map_or(!self.is_pristine(), |vote| !vote.committed || vote.leader_id.voted_for != node)
     }
 
@@ -165,7 +165,7 @@ impl GroupLog {
     }
 
     /// Restores the vote after the log was lost. Its term must be at least that of `applied`, otherwise new entries would count as older.
-    pub(crate) fn vote_from(&self, applied: &LogId, node: u64) {
+    pub(crate) fn restore_vote(&self, applied: &LogId, node: u64) {
         let mut state = self.shared.state.lock();
         let term = applied.leader_id.term;
         if state.vote.is_none_or(|vote| vote.leader_id.term < term) {
@@ -197,7 +197,7 @@ impl GroupLog {
 
     /// Approximate size of the entries from an index on. Unit: bytes.
     pub(crate) fn bytes_since(&self, index: u64) -> u64 {
-        self.shared.state.lock().sizes.since(index)
+        self.shared.state.lock().sizes.bytes_since(index)
     }
 
     async fn submit(&self, item: LogItem) -> io::Result<()> {
@@ -206,65 +206,65 @@ impl GroupLog {
     }
 
     /// Writes to the log, and returns when the write is on disk.
-    async fn sync(&self, write: LogWrite) -> io::Result<()> {
-        let (done, wait) = tokio::sync::oneshot::channel();
+    async fn write_synced(&self, write: LogWrite) -> io::Result<()> {
+        let (done, result_rx) = tokio::sync::oneshot::channel();
         let done = Box::new(move |result| drop(done.send(result)));
         self.submit(LogItem { write, done: Some(done) }).await?;
-        wait.await.map_err(io::Error::other)?.map_err(io::Error::other)
+        result_rx.await.map_err(io::Error::other)?.map_err(io::Error::other)
     }
 
     /// Existing entries of the range `from..to`, in order. Stops after `bytes_max`, but returns at least one entry.
     pub(crate) fn read(&self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<RawEntry>> {
-        let (from, to, tail_start, mut newest) = {
+        let (from, to, tail_start, mut cached) = {
             let state = self.shared.state.lock();
             let from = from.max(next_index(state.purged.as_ref()));
             let to = to.min(next_index(state.last.as_ref()));
             let tail_start = state.tail_start();
-            let newest = state.newest(from, to, if from >= tail_start { bytes_max } else { usize::MAX });
-            (from, to, tail_start, newest)
+            let cached = state.tail_range(from, to, if from >= tail_start { bytes_max } else { usize::MAX });
+            (from, to, tail_start, cached)
         };
         if from >= tail_start || from >= to {
-            return Ok(newest.into_iter().map(|(entry, _)| entry).collect());
+            return Ok(cached.into_iter().map(|(entry, _)| entry).collect());
         }
         // Entries that are not in memory are on disk. Only a purge removes them from there.
         let end = to.min(tail_start);
         let stored = self.shared.backend.entries(self.shared.group, from, end, bytes_max).map_err(io::Error::other)?;
-        let mut entries = Vec::with_capacity(stored.len() + newest.len());
+        let mut entries = Vec::with_capacity(stored.len() + cached.len());
         let mut bytes = 0;
         for (index, value) in stored {
             bytes += value.len();
-            entries.push(codec::entry_decode(index, value).ok_or_else(|| broken("entry", index))?);
+            entries.push(codec::entry_decode(index, value).ok_or_else(|| malformed_error("entry", index))?);
         }
         // If the database returned no entries, all existing ones are in memory.
         let complete = entries.last().is_none_or(|entry| entry.log_id.index + 1 == end);
         if complete && bytes < bytes_max {
-            newest = budget(newest.iter(), bytes_max - bytes);
-            entries.extend(newest.into_iter().map(|(entry, _)| entry));
+            cached = take_within_budget(cached.iter(), bytes_max - bytes);
+            entries.extend(cached.into_iter().map(|(entry, _)| entry));
         }
         Ok(entries)
     }
 }
 
 /// First entries up to a total size, but at least one.
-fn budget<'a>(entries: impl Iterator<Item = &'a (RawEntry, usize)>, bytes_max: usize) -> Vec<(RawEntry, usize)> {
+fn take_within_budget<'a>(entries: impl Iterator<Item = &'a (RawEntry, usize)>, bytes_max: usize) -> Vec<(RawEntry, usize)> {
     let mut bytes = 0;
-    let mut first = true;
+    let mut is_first = true;
     let fits = |item: &&(RawEntry, usize)| {
         bytes = item.1.saturating_add(bytes);
-        std::mem::take(&mut first) || bytes <= bytes_max
+        std::mem::take(&mut is_first) || bytes <= bytes_max
     };
     entries.take_while(fits).cloned().collect()
 }
 
-fn broken(what: &str, index: u64) -> io::Error {
+fn malformed_error(what: &str, index: u64) -> io::Error {
     io::Error::other(format!("stored {what} {index} has an unknown shape"))
 }
 
-fn decode<T>(value: Option<bytes::Bytes>, decode: fn(bytes::Bytes) -> Option<T>, what: &str) -> io::Result<Option<T>> {
-    value.map(|value| decode(value).ok_or_else(|| broken(what, 0))).transpose()
+fn decode_meta<T>(value: Option<bytes::Bytes>, decode: fn(bytes::Bytes) -> Option<T>, what: &str) -> io::Result<Option<T>> {
+    value.map(|value| decode(value).ok_or_else(|| malformed_error(what, 0))).transpose()
 }
 
-fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
+fn index_range(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let from = match range.start_bound() {
         Bound::Included(index) => *index,
         Bound::Excluded(index) => index.saturating_add(1),
@@ -278,12 +278,12 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     (from, to)
 }
 
-impl RaftLogReader<Types> for GroupLog {
+impl RaftLogReader<TypeConfig> for GroupLog {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
     ) -> Result<Vec<RawEntry>, io::Error> {
-        let (from, to) = bounds(&range);
+        let (from, to) = index_range(&range);
         self.read(from, to, usize::MAX)
     }
 
@@ -299,7 +299,7 @@ impl RaftLogReader<Types> for GroupLog {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let (from, to) = bounds(&range);
+        let (from, to) = index_range(&range);
         let log = self.clone();
         let chunks = futures_util::stream::try_unfold((log, from), move |(log, next)| async move {
             if next >= to {
@@ -315,10 +315,10 @@ impl RaftLogReader<Types> for GroupLog {
     }
 }
 
-impl RaftLogStorage<Types> for GroupLog {
+impl RaftLogStorage<TypeConfig> for GroupLog {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<Types>, io::Error> {
+    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
         let state = self.shared.state.lock();
         Ok(LogState { last_purged_log_id: state.purged, last_log_id: state.last })
     }
@@ -331,7 +331,7 @@ impl RaftLogStorage<Types> for GroupLog {
         let mut write = LogWrite::new(self.shared.group, Durability::Synced);
         write.meta.push((MetaTag::Vote, codec::vote_encode(vote)));
         self.shared.state.lock().vote = Some(*vote);
-        self.sync(write).await
+        self.write_synced(write).await
     }
 
     /// Keeps the value in memory, and writes it with the next entries. If it is lost, the next start replays more entries, but loses no data.
@@ -348,7 +348,7 @@ impl RaftLogStorage<Types> for GroupLog {
         Ok(self.shared.state.lock().committed)
     }
 
-    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> Result<(), io::Error>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
     where
         I: IntoIterator<Item = RawEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -372,7 +372,7 @@ impl RaftLogStorage<Types> for GroupLog {
             {
                 write.meta.push((MetaTag::Committed, codec::log_id_encode(committed)));
             }
-            state.check();
+            state.check_invariants();
             (state.generation, next_index(state.last.as_ref()))
         };
         let shared = Arc::clone(&self.shared);
@@ -404,11 +404,11 @@ impl RaftLogStorage<Types> for GroupLog {
             }
             state.durable_end = state.durable_end.min(start);
             state.generation += 1;
-            state.check();
+            state.check_invariants();
         }
         // Wait for the sync, because a snapshot from another node may replace these entries. If they came back after a crash, they would contradict
         // the snapshot.
-        self.sync(write).await
+        self.write_synced(write).await
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
@@ -433,7 +433,7 @@ impl RaftLogStorage<Types> for GroupLog {
                 state.last = Some(log_id);
                 state.durable_end = state.durable_end.max(log_id.index + 1);
             }
-            state.check();
+            state.check_invariants();
         }
         self.submit(LogItem { write, done: None }).await
     }

@@ -1,7 +1,7 @@
 //! Interface of the transport between nodes.
 //!
 //! Frames are opaque to the transport. It must keep their order, and pass incoming ones to [`crate::Groups::serve`], [`crate::Groups::serve_append`]
-//! and [`crate::Groups::serve_copy`].
+//! and [`crate::Groups::serve_snapshot`].
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use futures_util::stream::Stream;
 use wk_store::GroupId;
 use wk_types::NodeId;
 
-use crate::purge::Other;
+use crate::purge::PeerProgress;
 
 /// Kinds of unary calls between nodes. The numbers are sent over the network, so they must never be reused. An earlier release used 3 for snapshots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -23,13 +23,13 @@ pub enum RpcKind {
     /// Asks whether a vote would be granted.
     PreVote = 2,
     /// Asks a node to become the leader.
-    Transfer = 4,
+    TransferLeader = 4,
 }
 
 impl RpcKind {
     /// Converts a number from the network.
     pub fn from_byte(byte: u8) -> Option<Self> {
-        [Self::Vote, Self::PreVote, Self::Transfer].into_iter().find(|kind| *kind as u8 == byte)
+        [Self::Vote, Self::PreVote, Self::TransferLeader].into_iter().find(|kind| *kind as u8 == byte)
     }
 }
 
@@ -38,7 +38,7 @@ pub type Frames = Pin<Box<dyn Stream<Item = Bytes> + Send>>;
 /// Replies of an append stream, one for each frame, in order. The stream ends after the first error.
 pub type Replies = Pin<Box<dyn Stream<Item = Result<Bytes, NetworkError>> + Send>>;
 
-/// A frame did not reach the other node, or its answer did not come back.
+/// A frame did not reach the other node, or its response did not come back.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NetworkError {
     /// There is no connection. Raft waits before it retries.
@@ -55,27 +55,27 @@ pub enum NetworkError {
 /// Sends frames to other nodes. The returned futures run on the threads of the groups, whose runtimes do not support sockets. So the transport must
 /// keep its sockets on a thread of its own.
 pub trait Network: Send + Sync + 'static {
-    /// Makes one call, and returns the frame of the answer.
+    /// Makes one call, and returns the frame of the response.
     fn call(
         &self,
         target: NodeId,
         group: GroupId,
         kind: RpcKind,
         frame: Bytes,
-        deadline: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, NetworkError>>;
 
-    /// Sends a stream of append frames. Answers must come in the order of the frames. Dropping the replies ends the stream. `idle`: time limit for
-    /// each answer.
-    fn append(&self, target: NodeId, group: GroupId, frames: Frames, idle: Duration) -> Replies;
+    /// Sends a stream of append frames. Responses must come in the order of the frames. Dropping the replies ends the stream. `idle_timeout`: time limit for
+    /// each response.
+    fn append(&self, target: NodeId, group: GroupId, frames: Frames, idle_timeout: Duration) -> Replies;
 
-    /// Sends the snapshot of a group, and returns the frame of the answer. The transport may limit the speed. If too many snapshots are in progress,
+    /// Sends the snapshot of a group, and returns the frame of the response. The transport may limit the speed. If too many snapshots are in progress,
     /// the call should soon fail with [`NetworkError::Unreachable`]. Raft then retries with a newer snapshot.
-    fn copy(&self, target: NodeId, group: GroupId, frames: Frames) -> BoxFuture<'static, Result<Bytes, NetworkError>>;
+    fn send_snapshot(&self, target: NodeId, group: GroupId, frames: Frames) -> BoxFuture<'static, Result<Bytes, NetworkError>>;
 
     /// Log positions that the other nodes have reported for a group. Followers need them to decide how far to purge their logs. A leader
     /// also has newer positions from replication.
-    fn others(&self, _group: GroupId) -> Vec<Other> {
+    fn peer_progress(&self, _group: GroupId) -> Vec<PeerProgress> {
         Vec::new()
     }
 }
@@ -93,7 +93,7 @@ impl Network for NoNetwork {
         Box::pin(futures_util::stream::iter([Err(NetworkError::Unreachable)]))
     }
 
-    fn copy(&self, _: NodeId, _: GroupId, _: Frames) -> BoxFuture<'static, Result<Bytes, NetworkError>> {
+    fn send_snapshot(&self, _: NodeId, _: GroupId, _: Frames) -> BoxFuture<'static, Result<Bytes, NetworkError>> {
         Box::pin(std::future::ready(Err(NetworkError::Unreachable)))
     }
 }

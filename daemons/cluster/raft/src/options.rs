@@ -6,11 +6,11 @@ use std::time::Duration;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaftOptions {
     /// Interval of the heartbeats that a leader sends to its followers.
-    pub heartbeat: Duration,
+    pub heartbeat_interval: Duration,
     /// Shortest election timeout.
-    pub election_min: Duration,
+    pub election_timeout_min: Duration,
     /// Longest election timeout, which is also the length of the leader's lease.
-    pub election_max: Duration,
+    pub election_timeout_max: Duration,
     /// Whether candidates first ask if they would be elected, and only then raise the term. So a node that was cut off does not disturb the others.
     pub pre_vote: bool,
     /// Maximum number of entries in one append request.
@@ -37,9 +37,9 @@ pub struct RaftOptions {
 impl Default for RaftOptions {
     fn default() -> Self {
         Self {
-            heartbeat: Duration::from_millis(250),
-            election_min: Duration::from_millis(750),
-            election_max: Duration::from_millis(1250),
+            heartbeat_interval: Duration::from_millis(250),
+            election_timeout_min: Duration::from_millis(750),
+            election_timeout_max: Duration::from_millis(1250),
             pre_vote: true,
             append_entries_max: 300,
             log_budget_bytes: 256 << 20,

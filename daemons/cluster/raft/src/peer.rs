@@ -19,22 +19,22 @@ use openraft::raft::{
 use wk_store::{GroupId, GroupRows};
 use wk_types::NodeId;
 
-use crate::adapter::{Carried, Progress};
+use crate::adapter::{Progress, SnapshotRows};
 use crate::codec::{self, Reader};
-use crate::copy;
 use crate::group::Group;
 use crate::log_store::GroupLog;
 use crate::network::{Network, NetworkError, RpcKind};
-use crate::types::{Types, Vote, node_of};
+use crate::snapshot;
+use crate::types::{TypeConfig, Vote, from_raw_node_id};
 
-type AppendResult = Result<StreamAppendResult<Types>, RPCError<Types>>;
+type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 /// Maximum number of entries in one append frame. A frame with more is damaged.
 const ENTRIES_MAX: u32 = 1 << 20;
 
 /// Creates the clients with which one group calls other nodes.
 #[derive(Clone)]
-pub(crate) struct Peers {
+pub(crate) struct PeerFactory {
     pub(crate) group: GroupId,
     pub(crate) network: Arc<dyn Network>,
     pub(crate) rows: GroupRows,
@@ -43,31 +43,36 @@ pub(crate) struct Peers {
 }
 
 /// Client with which one group calls one other node.
-pub(crate) struct Peer {
+pub(crate) struct PeerClient {
     target: Option<NodeId>,
-    with: Peers,
+    factory: PeerFactory,
 }
 
-impl RaftNetworkFactory<Types> for Peers {
-    type Network = Peer;
+impl RaftNetworkFactory<TypeConfig> for PeerFactory {
+    type Network = PeerClient;
 
-    async fn new_client(&mut self, target: u64, _node: &()) -> Peer {
-        Peer { target: node_of(target), with: self.clone() }
+    async fn new_client(&mut self, target: u64, _node: &()) -> PeerClient {
+        PeerClient { target: from_raw_node_id(target), factory: self.clone() }
     }
 }
 
-impl Peer {
+impl PeerClient {
     async fn call(&self, kind: RpcKind, frame: Bytes, option: &RPCOption) -> Result<Reader, NetworkError> {
         let target = self.target.ok_or(NetworkError::Unreachable)?;
-        let reply = self.with.network.call(target, self.with.group, kind, frame, option.soft_ttl()).await?;
+        let reply = self.factory.network.call(target, self.factory.group, kind, frame, option.soft_ttl()).await?;
         let mut reader = Reader::new(reply);
-        reader.version().ok_or(NetworkError::Refused)?;
+        reader.check_version().ok_or(NetworkError::Refused)?;
         Ok(reader)
     }
 
-    async fn ask_vote(&self, kind: RpcKind, rpc: &VoteRequest<Types>, option: &RPCOption) -> Result<VoteResponse<Types>, RPCError<Types>> {
+    async fn request_vote(
+        &self,
+        kind: RpcKind,
+        rpc: &VoteRequest<TypeConfig>,
+        option: &RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         // This node lacks entries that it had confirmed, so it must not become the leader.
-        if !self.with.log.suffices(rpc.last_log_id.as_ref()) {
+        if !self.factory.log.is_sufficient_log(rpc.last_log_id.as_ref()) {
             return Err(rpc_error(NetworkError::Unreachable));
         }
         let reply = self.call(kind, vote_request_encode(rpc), option).await.map_err(rpc_error)?;
@@ -76,42 +81,46 @@ impl Peer {
 }
 
 /// Converts errors for openraft. It retries a lost call at once, and calls an unreachable or refusing node again after a delay.
-fn rpc_error(error: NetworkError) -> RPCError<Types> {
+fn rpc_error(error: NetworkError) -> RPCError<TypeConfig> {
     match error {
         NetworkError::Lost => RPCError::Network(openraft::errors::NetworkError::new(&error)),
         NetworkError::Unreachable | NetworkError::Refused => RPCError::Unreachable(Unreachable::new(&error)),
     }
 }
 
-impl NetBackoff<Types> for Peer {
+impl NetBackoff<TypeConfig> for PeerClient {
     fn backoff(&self) -> Option<Backoff> {
         None
     }
 }
 
-impl NetVote<Types> for Peer {
-    async fn vote(&mut self, rpc: VoteRequest<Types>, option: RPCOption) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.ask_vote(RpcKind::Vote, &rpc, &option).await
+impl NetVote<TypeConfig> for PeerClient {
+    async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.request_vote(RpcKind::Vote, &rpc, &option).await
     }
 
-    async fn pre_vote(&mut self, rpc: VoteRequest<Types>, option: RPCOption) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.ask_vote(RpcKind::PreVote, &rpc, &option).await
+    async fn pre_vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.request_vote(RpcKind::PreVote, &rpc, &option).await
     }
 }
 
-impl NetStreamAppend<Types> for Peer {
+impl NetStreamAppend<TypeConfig> for PeerClient {
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendResult>, RPCError<Types>>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendResult>, RPCError<TypeConfig>>>
     where
-        S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
         Box::pin(async move {
             let target = self.target.ok_or(NetworkError::Unreachable).map_err(rpc_error)?;
-            let Peers { group, network, .. } = self.with.clone();
-            let mut frames = Box::pin(input.map(|request| append_request(&request)).peekable());
+            let PeerFactory { group, network, .. } = self.factory.clone();
+            let mut frames = Box::pin(input.map(|request| append_request_encode(&request)).peekable());
             let replies = once(async move {
                 // Wait for the first frame before connecting. openraft implements its backoff by delaying this frame. Without the wait, an
                 // unreachable node would be called in a tight loop.
@@ -128,78 +137,79 @@ impl NetStreamAppend<Types> for Peer {
     }
 }
 
-impl NetSnapshot<Types> for Peer {
-    type SnapshotData = Carried;
+impl NetSnapshot<TypeConfig> for PeerClient {
+    type SnapshotData = SnapshotRows;
 
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: SnapshotOf<Types, Carried>,
+        snapshot: SnapshotOf<TypeConfig, SnapshotRows>,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         option: RPCOption,
-    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let target = self.target.ok_or(NetworkError::Unreachable).map_err(rpc_error)?;
-        let Peers { group, network, rows, progress, .. } = &self.with;
+        let PeerFactory { group, network, rows, progress, .. } = &self.factory;
         // The snapshot will contain at least the entries up to this index. Keep the later log entries for the node.
-        progress.copied.lock().insert(target, snapshot.meta.last_log_id.map_or(0, |id| id.index));
-        let copied = tokio::time::timeout(option.soft_ttl(), network.copy(target, *group, copy::frames(&vote, rows.clone())));
+        progress.sent_snapshot_indexes.lock().insert(target, snapshot.meta.last_log_id.map_or(0, |id| id.index));
+        let transfer =
+            tokio::time::timeout(option.soft_ttl(), network.send_snapshot(target, *group, snapshot::frames(&vote, rows.clone())));
         tokio::select! {
             // Cancel-safe: the other node installs a snapshot completely or not at all.
             closed = cancel => Err(StreamingError::Closed(closed)),
-            reply = copied => {
+            reply = transfer => {
                 let reply = reply.unwrap_or(Err(NetworkError::Lost)).map_err(rpc_error)?;
-                Ok(SnapshotResponse::new(copy::answer(reply).ok_or(NetworkError::Refused).map_err(rpc_error)?))
+                Ok(SnapshotResponse::new(snapshot::decode_response(reply).ok_or(NetworkError::Refused).map_err(rpc_error)?))
             }
         }
     }
 }
 
-impl NetTransferLeader<Types> for Peer {
+impl NetTransferLeader<TypeConfig> for PeerClient {
     async fn transfer_leader(
         &mut self,
-        req: TransferLeaderRequest<Types>,
+        req: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
-        let mut out = codec::record(64);
+    ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let mut out = codec::new_record(64);
         codec::put_vote(&mut out, req.from_leader());
         out.put_u64(*req.to_node_id());
         codec::put_log_id(&mut out, req.last_log_id());
-        let reply = self.call(RpcKind::Transfer, out.freeze(), &option).await.map_err(rpc_error)?;
+        let reply = self.call(RpcKind::TransferLeader, out.freeze(), &option).await.map_err(rpc_error)?;
         transfer_reply_decode(reply).ok_or(NetworkError::Refused).map_err(rpc_error)
     }
 }
 
-fn vote_request_encode(rpc: &VoteRequest<Types>) -> Bytes {
-    let mut out = codec::record(64);
+fn vote_request_encode(rpc: &VoteRequest<TypeConfig>) -> Bytes {
+    let mut out = codec::new_record(64);
     codec::put_vote(&mut out, &rpc.vote);
     codec::put_log_id(&mut out, rpc.last_log_id.as_ref());
     out.put_u8(u8::from(rpc.leadership_transfer));
     out.freeze()
 }
 
-fn vote_request_decode(mut reader: Reader) -> Option<VoteRequest<Types>> {
+fn vote_request_decode(mut reader: Reader) -> Option<VoteRequest<TypeConfig>> {
     let mut request = VoteRequest::new(reader.vote()?, reader.log_id()?);
     request.leadership_transfer = reader.flag()?;
-    reader.end(request)
+    reader.finish(request)
 }
 
-fn vote_reply(reply: &VoteResponse<Types>) -> Bytes {
-    let mut out = codec::record(64);
+fn vote_reply_encode(reply: &VoteResponse<TypeConfig>) -> Bytes {
+    let mut out = codec::new_record(64);
     codec::put_vote(&mut out, &reply.vote);
     codec::put_log_id(&mut out, reply.last_log_id.as_ref());
     out.put_u8(u8::from(reply.vote_granted));
     out.freeze()
 }
 
-fn vote_reply_decode(mut reader: Reader) -> Option<VoteResponse<Types>> {
+fn vote_reply_decode(mut reader: Reader) -> Option<VoteResponse<TypeConfig>> {
     let vote = reader.vote()?;
     let last = reader.log_id()?;
     let granted = reader.flag()?;
-    reader.end(VoteResponse::new(vote, last, granted))
+    reader.finish(VoteResponse::new(vote, last, granted))
 }
 
-fn append_request(request: &AppendEntriesRequest<Types>) -> Bytes {
-    let mut out = codec::record(128);
+fn append_request_encode(request: &AppendEntriesRequest<TypeConfig>) -> Bytes {
+    let mut out = codec::new_record(128);
     codec::put_vote(&mut out, &request.vote);
     codec::put_log_id(&mut out, request.prev_log_id.as_ref());
     codec::put_log_id(&mut out, request.leader_commit.as_ref());
@@ -210,9 +220,9 @@ fn append_request(request: &AppendEntriesRequest<Types>) -> Bytes {
     out.freeze()
 }
 
-pub(crate) fn append_request_decode(frame: Bytes) -> Option<AppendEntriesRequest<Types>> {
+pub(crate) fn append_request_decode(frame: Bytes) -> Option<AppendEntriesRequest<TypeConfig>> {
     let mut reader = Reader::new(frame);
-    reader.version()?;
+    reader.check_version()?;
     let vote = reader.vote()?;
     let prev_log_id = reader.log_id()?;
     let leader_commit = reader.log_id()?;
@@ -221,56 +231,56 @@ pub(crate) fn append_request_decode(frame: Bytes) -> Option<AppendEntriesRequest
         return None;
     }
     let entries = (0..count).map(|_| reader.entry()).collect::<Option<Vec<_>>>()?;
-    reader.end(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
+    reader.finish(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
 }
 
-const APPENDED: u8 = 0;
-const CONFLICT: u8 = 1;
-const HIGHER_VOTE: u8 = 2;
+const REPLY_APPENDED: u8 = 0;
+const REPLY_CONFLICT: u8 = 1;
+const REPLY_HIGHER_VOTE: u8 = 2;
 
-pub(crate) fn append_reply(result: &StreamAppendResult<Types>) -> Bytes {
-    let mut out = codec::record(32);
+pub(crate) fn append_reply_encode(result: &StreamAppendResult<TypeConfig>) -> Bytes {
+    let mut out = codec::new_record(32);
     match result {
         Ok(last) => {
-            out.put_u8(APPENDED);
+            out.put_u8(REPLY_APPENDED);
             codec::put_log_id(&mut out, last.as_ref());
         }
-        Err(StreamAppendError::Conflict(at)) => {
-            out.put_u8(CONFLICT);
-            codec::put_log_id(&mut out, Some(at));
+        Err(StreamAppendError::Conflict(log_id)) => {
+            out.put_u8(REPLY_CONFLICT);
+            codec::put_log_id(&mut out, Some(log_id));
         }
         Err(StreamAppendError::HigherVote(vote)) => {
-            out.put_u8(HIGHER_VOTE);
+            out.put_u8(REPLY_HIGHER_VOTE);
             codec::put_vote(&mut out, vote);
         }
     }
     out.freeze()
 }
 
-fn append_reply_decode(frame: Bytes) -> Option<StreamAppendResult<Types>> {
+fn append_reply_decode(frame: Bytes) -> Option<StreamAppendResult<TypeConfig>> {
     let mut reader = Reader::new(frame);
-    reader.version()?;
+    reader.check_version()?;
     let result = match reader.u8()? {
-        APPENDED => Ok(reader.log_id()?),
-        CONFLICT => Err(StreamAppendError::Conflict(reader.log_id()??)),
-        HIGHER_VOTE => Err(StreamAppendError::HigherVote(reader.vote()?)),
+        REPLY_APPENDED => Ok(reader.log_id()?),
+        REPLY_CONFLICT => Err(StreamAppendError::Conflict(reader.log_id()??)),
+        REPLY_HIGHER_VOTE => Err(StreamAppendError::HigherVote(reader.vote()?)),
         _ => return None,
     };
-    reader.end(result)
+    reader.finish(result)
 }
 
-fn transfer_reply_decode(mut reader: Reader) -> Option<TransferLeaderResponse<Types>> {
+fn transfer_reply_decode(mut reader: Reader) -> Option<TransferLeaderResponse<TypeConfig>> {
     let reply = match reader.u8()? {
         0 => Ok(()),
         1 => Err(TransferLeaderError::VoteChanged { expected: reader.vote()?, actual: reader.vote()? }),
         2 => Err(TransferLeaderError::LogNotFlushed { expected: reader.log_id()?, actual: reader.log_id()? }),
         _ => return None,
     };
-    reader.end(reply)
+    reader.finish(reply)
 }
 
-fn transfer_reply(reply: &TransferLeaderResponse<Types>) -> Bytes {
-    let mut out = codec::record(64);
+fn transfer_reply_encode(reply: &TransferLeaderResponse<TypeConfig>) -> Bytes {
+    let mut out = codec::new_record(64);
     match reply {
         Ok(()) => out.put_u8(0),
         Err(TransferLeaderError::VoteChanged { expected, actual }) => {
@@ -291,46 +301,46 @@ fn transfer_reply(reply: &TransferLeaderResponse<Types>) -> Bytes {
 pub(crate) async fn serve(group: &Group, kind: RpcKind, frame: Bytes) -> Result<Bytes, NetworkError> {
     let raft = &group.inner.raft;
     let mut reader = Reader::new(frame);
-    reader.version().ok_or(NetworkError::Refused)?;
+    reader.check_version().ok_or(NetworkError::Refused)?;
     let refused = |_| NetworkError::Refused;
     match kind {
         RpcKind::Vote => {
-            let request = vote_request(reader, group)?;
+            let request = admit_vote_request(reader, group)?;
             let term = request.vote.leader_id.term;
             let reply = raft.vote(request).await.map_err(|_| NetworkError::Refused)?;
             if reply.vote_granted {
                 // The new leader was elected after this process started, so it relies only on what this process confirms.
-                group.inner.progress.known_term.store(term, Ordering::Relaxed);
+                group.inner.progress.verified_term.store(term, Ordering::Relaxed);
             }
-            Ok(vote_reply(&reply))
+            Ok(vote_reply_encode(&reply))
         }
         RpcKind::PreVote => {
-            let request = vote_request(reader, group)?;
+            let request = admit_vote_request(reader, group)?;
             if request.leadership_transfer {
-                return Ok(vote_reply(&group.would_vote(&request)));
+                return Ok(vote_reply_encode(&group.pre_vote_response(&request)));
             }
-            Ok(vote_reply(&raft.pre_vote(request).await.map_err(|_| NetworkError::Refused)?))
+            Ok(vote_reply_encode(&raft.pre_vote(request).await.map_err(|_| NetworkError::Refused)?))
         }
-        RpcKind::Transfer if !group.is_trusted() => Err(NetworkError::Refused),
-        RpcKind::Transfer => {
+        RpcKind::TransferLeader if !group.is_replica_intact() => Err(NetworkError::Refused),
+        RpcKind::TransferLeader => {
             let request = transfer_request_decode(reader).ok_or(NetworkError::Refused)?;
-            Ok(transfer_reply(&raft.handle_transfer_leader(request).await.map_err(refused)?))
+            Ok(transfer_reply_encode(&raft.handle_transfer_leader(request).await.map_err(refused)?))
         }
     }
 }
 
 /// Decodes a request for a vote, and checks whether this node may vote now. Normally it has promised its leader not to vote for others. The
 /// promise does not apply if that leader transfers its leadership, or is itself the candidate after a restart.
-fn vote_request(reader: Reader, group: &Group) -> Result<VoteRequest<Types>, NetworkError> {
+fn admit_vote_request(reader: Reader, group: &Group) -> Result<VoteRequest<TypeConfig>, NetworkError> {
     let mut request = vote_request_decode(reader).ok_or(NetworkError::Refused)?;
-    request.leadership_transfer |= group.follows(request.vote.leader_id.voted_for);
-    let free = request.leadership_transfer || group.may_vote();
-    if free && group.may_follow(request.last_log_id.as_ref()) { Ok(request) } else { Err(NetworkError::Refused) }
+    request.leadership_transfer |= group.is_current_leader(request.vote.leader_id.voted_for);
+    let is_unbound = request.leadership_transfer || group.can_vote();
+    if is_unbound && group.can_vote_for(request.last_log_id.as_ref()) { Ok(request) } else { Err(NetworkError::Refused) }
 }
 
-fn transfer_request_decode(mut reader: Reader) -> Option<TransferLeaderRequest<Types>> {
+fn transfer_request_decode(mut reader: Reader) -> Option<TransferLeaderRequest<TypeConfig>> {
     let request = TransferLeaderRequest::new(reader.vote()?, reader.u64()?, reader.log_id()?);
-    reader.end(request)
+    reader.finish(request)
 }
 
 #[cfg(test)]

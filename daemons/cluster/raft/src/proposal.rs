@@ -6,7 +6,7 @@ use crate::error::ProposeError;
 
 /// An applied proposal.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Proposed {
+pub struct AppliedProposal {
     pub index: u64,
     /// Response of the state machine.
     pub response: Bytes,
@@ -14,4 +14,4 @@ pub struct Proposed {
 
 /// Called once with the outcome of a proposal. It runs on the thread of the group, inside a raft task, so it must not block. It may run before the
 /// proposing call returns.
-pub type ProposeCallback = Box<dyn FnOnce(Result<Proposed, ProposeError>) + Send>;
+pub type ProposeCallback = Box<dyn FnOnce(Result<AppliedProposal, ProposeError>) + Send>;

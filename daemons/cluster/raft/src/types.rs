@@ -13,7 +13,7 @@ use openraft::raft::responder::Responder;
 use wk_types::NodeId;
 
 use crate::error::ProposeError;
-use crate::proposal::{ProposeCallback, Proposed};
+use crate::proposal::{AppliedProposal, ProposeCallback};
 
 /// Command as openraft stores it: opaque bytes. Debug output shows only the length.
 #[derive(Clone, PartialEq, Eq)]
@@ -33,9 +33,9 @@ impl std::fmt::Display for Command {
 
 /// openraft types of all groups. A term has only one leader, so term and index identify an entry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Types;
+pub(crate) struct TypeConfig;
 
-impl RaftTypeConfig for Types {
+impl RaftTypeConfig for TypeConfig {
     type D = Command;
     type R = Bytes;
     type NodeId = u64;
@@ -47,7 +47,7 @@ impl RaftTypeConfig for Types {
     type Entry = openraft::Entry<<Self::LeaderId as openraft::vote::RaftLeaderId>::Committed, Self::Payload>;
     type AsyncRuntime = openraft::TokioRuntime;
     type Responder<T>
-        = Answer<T>
+        = ProposalResponder<T>
     where
         T: Send + 'static;
     type Batch<T>
@@ -57,19 +57,19 @@ impl RaftTypeConfig for Types {
     type ErrorSource = openraft::impls::BoxedErrorSource;
 }
 
-pub(crate) type LogId = LogIdOf<Types>;
-pub(crate) type Vote = VoteOf<Types>;
-pub(crate) type RawEntry = openraft::alias::EntryOf<Types>;
+pub(crate) type LogId = LogIdOf<TypeConfig>;
+pub(crate) type Vote = VoteOf<TypeConfig>;
+pub(crate) type RawEntry = openraft::alias::EntryOf<TypeConfig>;
 pub(crate) type Membership = openraft::Membership<u64, ()>;
-pub(crate) type StoredMembership = StoredMembershipOf<Types>;
+pub(crate) type StoredMembership = StoredMembershipOf<TypeConfig>;
 
 /// Converts a node id to openraft's number.
-pub(crate) fn raw_node(node: NodeId) -> u64 {
+pub(crate) fn to_raw_node_id(node: NodeId) -> u64 {
     u64::from(node.0)
 }
 
 /// Converts openraft's number to a node id. `None`: it is out of range.
-pub(crate) fn node_of(raw: u64) -> Option<NodeId> {
+pub(crate) fn from_raw_node_id(raw: u64) -> Option<NodeId> {
     u16::try_from(raw).ok().map(NodeId)
 }
 
@@ -81,14 +81,14 @@ pub(crate) struct InFlight {
 }
 
 impl InFlight {
-    /// Reserves room for one command, until the returned permit is dropped. `None`: a limit is reached.
-    pub(crate) fn enter(self: &Arc<Self>, bytes: usize, count_max: usize, bytes_max: usize) -> Option<Permit> {
+    /// Reserves capacity for one command, until the returned permit is dropped. `None`: a limit is reached.
+    pub(crate) fn try_acquire(self: &Arc<Self>, bytes: usize, count_max: usize, bytes_max: usize) -> Option<Permit> {
         // Count before the check, because other threads may enter at the same moment. If the permit is refused, dropping it here corrects the
         // counters.
         let count = self.count.fetch_add(1, Ordering::Relaxed);
-        let held = self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        let held_bytes = self.bytes.fetch_add(bytes, Ordering::Relaxed);
         let permit = Permit { owner: Arc::clone(self), bytes };
-        (count < count_max && (count == 0 || held + bytes <= bytes_max)).then_some(permit)
+        (count < count_max && (count == 0 || held_bytes + bytes <= bytes_max)).then_some(permit)
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -96,7 +96,7 @@ impl InFlight {
     }
 }
 
-/// Room for one proposal in flight.
+/// Capacity for one proposal in flight.
 pub(crate) struct Permit {
     owner: Arc<InFlight>,
     bytes: usize,
@@ -111,46 +111,46 @@ impl Drop for Permit {
 
 /// Passes the outcome of a proposal to its callback. If it is dropped without an outcome, because the group has stopped, it reports an unknown
 /// outcome.
-pub(crate) struct Answer<T> {
-    done: Option<ProposeCallback>,
-    convert: fn(T) -> Result<Proposed, ProposeError>,
+pub(crate) struct ProposalResponder<T> {
+    callback: Option<ProposeCallback>,
+    convert: fn(T) -> Result<AppliedProposal, ProposeError>,
     permit: Option<Permit>,
 }
 
-impl Answer<ClientWriteResult<Types>> {
-    pub(crate) fn new(done: ProposeCallback, permit: Permit) -> Self {
-        Self { done: Some(done), convert: outcome, permit: Some(permit) }
+impl ProposalResponder<ClientWriteResult<TypeConfig>> {
+    pub(crate) fn new(callback: ProposeCallback, permit: Permit) -> Self {
+        Self { callback: Some(callback), convert: to_outcome, permit: Some(permit) }
     }
 }
 
-impl<T> Answer<T> {
+impl<T> ProposalResponder<T> {
     /// Reports the outcome once. The permit is dropped first, because the caller may propose again immediately, on another thread.
-    fn tell(&mut self, outcome: Result<Proposed, ProposeError>) {
-        if let Some(done) = self.done.take() {
+    fn complete(&mut self, outcome: Result<AppliedProposal, ProposeError>) {
+        if let Some(callback) = self.callback.take() {
             drop(self.permit.take());
-            done(outcome);
+            callback(outcome);
         }
     }
 }
 
-impl<T: Send + 'static> Responder<Types, T> for Answer<T> {
+impl<T: Send + 'static> Responder<TypeConfig, T> for ProposalResponder<T> {
     fn on_complete(mut self, result: T) {
         let outcome = (self.convert)(result);
-        self.tell(outcome);
+        self.complete(outcome);
     }
 }
 
-impl<T> Drop for Answer<T> {
+impl<T> Drop for ProposalResponder<T> {
     fn drop(&mut self) {
-        self.tell(Err(ProposeError::UnknownOutcome));
+        self.complete(Err(ProposeError::UnknownOutcome));
     }
 }
 
-fn outcome(result: ClientWriteResult<Types>) -> Result<Proposed, ProposeError> {
+fn to_outcome(result: ClientWriteResult<TypeConfig>) -> Result<AppliedProposal, ProposeError> {
     match result {
-        Ok(written) => Ok(Proposed { index: written.log_id.index, response: written.data }),
-        Err(ClientWriteError::ForwardToLeader(forward)) => Err(match forward_hint(&forward) {
-            Some(hint) => ProposeError::NotLeader { hint },
+        Ok(written) => Ok(AppliedProposal { index: written.log_id.index, response: written.data }),
+        Err(ClientWriteError::ForwardToLeader(forward)) => Err(match leader_hint_from(&forward) {
+            Some(leader_hint) => ProposeError::NotLeader { leader_hint },
             None => ProposeError::NoLeader,
         }),
         Err(ClientWriteError::LogEntryDiscarded(_)) => Err(ProposeError::UnknownOutcome),
@@ -160,9 +160,9 @@ fn outcome(result: ClientWriteResult<Types>) -> Result<Proposed, ProposeError> {
 }
 
 /// The leader that the caller should ask instead. `None`: there is no leader. `Some(None)`: the leader's id is invalid.
-pub(crate) fn forward_hint(forward: &ForwardToLeader<Types>) -> Option<Option<NodeId>> {
+pub(crate) fn leader_hint_from(forward: &ForwardToLeader<TypeConfig>) -> Option<Option<NodeId>> {
     match (forward.reason, forward.leader_id) {
         (ForwardReason::LeaseExpired, _) | (_, None) => None,
-        (_, Some(leader)) => Some(node_of(leader)),
+        (_, Some(leader)) => Some(from_raw_node_id(leader)),
     }
 }

@@ -1,10 +1,10 @@
 //! Fencing: only the newest known owner of a bucket may append (`docs/links-and-moves.md` §7).
 //!
-//! A channel worker takes over its buckets before it reads their journal. From then on, appends of older owners are refused here. Appends that were
-//! accepted earlier are ahead of the takeover in the queue, so they are also ahead of it in the log.
+//! A channel worker claims its buckets before it reads their journal. From then on, appends of older owners are refused here. Appends that were
+//! accepted earlier are ahead of the claim in the queue, so they are also ahead of it in the log.
 //!
 //! Owners are kept only in memory, so a restart of the cluster daemon forgets them. This is safe, because requests of dead owners were in the
-//! daemon's sockets and queues, and are lost too. Only living owners connect again, and a restarted worker takes over before it reads.
+//! daemon's sockets and queues, and are lost too. Only living owners connect again, and a restarted worker claims its buckets before it reads.
 
 use parking_lot::Mutex;
 use wk_proto::cluster::v1::Owner;
@@ -28,25 +28,29 @@ impl Fences {
     pub fn admit(&self, bucket: Bucket, owner: &Owner) -> bool {
         let mut owners = self.owners.lock();
         let Some(newest) = owners.get_mut(usize::from(bucket.index())) else { return false };
-        if newest.as_ref().is_some_and(|seen| same_life(owner, seen)) {
+        if newest.as_ref().is_some_and(|current| is_same_incarnation(owner, current)) {
             return true;
         }
-        let newer = newest.as_ref().is_none_or(|seen| is_newer(owner, seen));
-        if newer {
+        let supersedes = newest.as_ref().is_none_or(|current| is_newer(owner, current));
+        if supersedes {
             *newest = Some(*owner);
         }
-        newer
+        supersedes
     }
 }
 
-fn same_life(owner: &Owner, seen: &Owner) -> bool {
-    (owner.slot, owner.born, owner.generation, owner.incarnation) == (seen.slot, seen.born, seen.generation, seen.incarnation)
+fn is_same_incarnation(owner: &Owner, current: &Owner) -> bool {
+    (owner.slot, owner.born, owner.generation, owner.incarnation) == (current.slot, current.born, current.generation, current.incarnation)
 }
 
 /// Compares two owners. A *slot* is a position in the pool of workers. In the same slot, the process that started later is newer, regardless of the
 /// epochs. For different slots, the owner with the higher epoch is newer, because in each epoch a bucket belongs to only one slot.
-fn is_newer(owner: &Owner, seen: &Owner) -> bool {
-    if owner.slot == seen.slot { (owner.born, owner.generation) > (seen.born, seen.generation) } else { owner.epoch > seen.epoch }
+fn is_newer(owner: &Owner, current: &Owner) -> bool {
+    if owner.slot == current.slot {
+        (owner.born, owner.generation) > (current.born, current.generation)
+    } else {
+        owner.epoch > current.epoch
+    }
 }
 
 #[cfg(test)]
@@ -60,7 +64,7 @@ mod tests {
     #[test]
     fn older_owners_are_refused() {
         let fences = Fences::default();
-        let bucket = Bucket::of("g");
+        let bucket = Bucket::for_key("g");
         assert!(fences.admit(bucket, &owner(0, 3, 5)));
         assert!(fences.admit(bucket, &owner(0, 3, 5)), "the same owner again");
         assert!(!fences.admit(bucket, &owner(0, 2, 5)), "an earlier process");
@@ -70,14 +74,14 @@ mod tests {
         assert!(fences.admit(bucket, &owner(1, 1, 6)), "the bucket moved");
         assert!(!fences.admit(bucket, &owner(0, 3, 5)), "the old owner is refused");
         assert!(fences.admit(bucket, &owner(1, 2, 6)), "the next process of the slot");
-        assert!(fences.admit(Bucket::of("other"), &owner(0, 1, 1)), "buckets are independent");
+        assert!(fences.admit(Bucket::for_key("other"), &owner(0, 1, 1)), "buckets are independent");
     }
 
     /// A slot that has lost a bucket still sends its queued appends, with the epoch at which it got the bucket.
     #[test]
-    fn what_the_old_slot_still_sends_does_not_shut_the_new_one_out() {
+    fn late_appends_of_old_slot_do_not_fence_the_new_owner() {
         let fences = Fences::default();
-        let bucket = Bucket::of("g");
+        let bucket = Bucket::for_key("g");
         assert!(fences.admit(bucket, &owner(0, 1, 5)));
         assert!(fences.admit(bucket, &owner(0, 1, 5)), "after the scale, before the new owner is up");
         assert!(fences.admit(bucket, &owner(2, 1, 6)));
@@ -85,9 +89,9 @@ mod tests {
     }
 
     #[test]
-    fn an_owner_that_hears_of_the_move_does_not_get_newer() {
+    fn later_epoch_does_not_make_the_old_owner_newer() {
         let fences = Fences::default();
-        let bucket = Bucket::of("g");
+        let bucket = Bucket::for_key("g");
         assert!(fences.admit(bucket, &owner(0, 1, 5)));
         assert!(fences.admit(bucket, &owner(0, 1, 6)), "the owner has seen the table that moves its bucket");
         assert!(fences.admit(bucket, &owner(1, 1, 6)), "the next owner");
@@ -96,9 +100,9 @@ mod tests {
     }
 
     #[test]
-    fn a_restarted_supervisor_counts_from_one_and_its_lives_are_newer() {
+    fn owners_under_a_restarted_supervisor_are_newer() {
         let fences = Fences::default();
-        let bucket = Bucket::of("g");
+        let bucket = Bucket::for_key("g");
         assert!(fences.admit(bucket, &owner(0, 7, 5)));
         let next = Owner { born: 6, ..owner(0, 1, 6) };
         assert!(fences.admit(bucket, &next), "first process under the new supervisor");

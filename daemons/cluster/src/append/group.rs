@@ -10,25 +10,25 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use wk_link::codec::Reader;
 use wk_proto::cluster::v1 as pb;
-use wk_raft::{Group, ProposeError, Proposed};
+use wk_raft::{AppliedProposal, Group, ProposeError};
 use wk_rpc::clock::unix_ms;
 use wk_types::features::CONVERSATIONS;
 
 use super::pending::PendingAppend;
-use super::queue::{Entry, Item, Owner, Queue};
+use super::queue::{Entry, Item, Queue, ReplyTo};
 use crate::channel::command::{ChannelResult, SENDERS_VERSION, VERSION};
 use crate::error::Refusal;
-use crate::limits::ENTRIES_IN_FLIGHT;
-use crate::metrics::{Metrics, Refused};
-use crate::node::{GroupPlace, SharedLayout};
+use crate::limits::ENTRIES_IN_FLIGHT_MAX;
+use crate::metrics::{Metrics, RefusalReason};
+use crate::node::{ClusterState, GroupPlacement};
 
 /// A channel group. Every shard has one. If the group has data, its raft group is opened when this process starts. Otherwise the first request opens
 /// it.
 #[derive(Debug)]
 pub struct ChannelGroup {
-    place: GroupPlace,
+    placement: GroupPlacement,
     metrics: Metrics,
-    agreed: SharedLayout,
+    cluster_state: ClusterState,
     state: Mutex<State>,
     /// Wakes the task when there is work, when a proposed entry has a result, or when the group closes.
     wake: Notify,
@@ -38,7 +38,7 @@ pub struct ChannelGroup {
     /// Wakes callers when `group` is set.
     opened: Notify,
     /// Newest journal index that can be read. Long polls wait for it.
-    journal: watch::Sender<u64>,
+    journal_head: watch::Sender<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -52,27 +52,27 @@ struct State {
 
 impl ChannelGroup {
     /// Creates a group that is not open yet.
-    pub fn new(place: GroupPlace, metrics: Metrics, agreed: SharedLayout) -> Self {
+    pub fn new(placement: GroupPlacement, metrics: Metrics, cluster_state: ClusterState) -> Self {
         Self {
-            place,
+            placement,
             metrics,
-            agreed,
+            cluster_state,
             state: Mutex::default(),
             wake: Notify::new(),
             in_flight: AtomicUsize::new(0),
             group: OnceLock::new(),
             opened: Notify::new(),
-            journal: watch::channel(0).0,
+            journal_head: watch::channel(0).0,
         }
     }
 
-    pub fn place(&self) -> GroupPlace {
-        self.place
+    pub fn placement(&self) -> GroupPlacement {
+        self.placement
     }
 
     /// Newest journal index that readers can see.
-    pub fn journal(&self) -> &watch::Sender<u64> {
-        &self.journal
+    pub fn journal_head(&self) -> &watch::Sender<u64> {
+        &self.journal_head
     }
 
     /// Raft group. `None`: it is not open yet.
@@ -95,11 +95,11 @@ impl ChannelGroup {
     }
 
     /// Last applied index. 0: the group is not open.
-    pub fn applied(&self) -> u64 {
+    pub fn applied_index(&self) -> u64 {
         let Some(group) = self.group.get() else { return 0 };
         // The journal may be ahead. Readers are notified as soon as a journal row is written, but the applied index is updated a moment later,
         // perhaps on another thread.
-        group.status().applied.unwrap_or(0).max(*self.journal.borrow())
+        group.status().applied.unwrap_or(0).max(*self.journal_head.borrow())
     }
 
     /// Whether opening the group has begun. If not, the group has no data and no queued work, because groups with data are opened when this process
@@ -115,34 +115,34 @@ impl ChannelGroup {
         !std::mem::replace(&mut self.state.lock().started, true)
     }
 
-    /// Proposes a command after everything already in the queue, and waits for its response. `messages`: number of messages in the command.
+    /// Proposes a command after everything already in the queue, and waits for its response. `message_count`: number of messages in the command.
     ///
     /// # Cancel safety
     /// If the call is cancelled, the command may still be applied.
-    pub async fn in_order(&self, command: Bytes, messages: usize) -> Result<Proposed, Refusal> {
-        let (done, wait) = oneshot::channel();
-        self.push(Item { frame: command, messages, owner: Owner::Command(done) });
-        wait.await.unwrap_or_else(|_| Err(Refusal::unknown("the group ended before the command")))
+    pub async fn propose_in_order(&self, command: Bytes, message_count: usize) -> Result<AppliedProposal, Refusal> {
+        let (result_tx, result_rx) = oneshot::channel();
+        self.push(Item { frame: command, message_count, reply_to: ReplyTo::Command(result_tx) });
+        result_rx.await.unwrap_or_else(|_| Err(Refusal::unknown_outcome("the group ended before the command")))
     }
 
     /// Adds an item to the queue, or refuses it.
     pub(super) fn push(&self, item: Item) {
-        let messages = item.messages;
+        let message_count = item.message_count;
         let mut state = self.state.lock();
         if state.closed {
             drop(state);
-            return refuse(item, &Refusal::not_ready("cluster daemon is stopping"));
+            return refuse_item(item, &Refusal::not_ready("cluster daemon is stopping"));
         }
         match state.queue.push(item) {
             Ok(()) => {
                 drop(state);
-                self.metrics.queue_messages.add(i64::try_from(messages).unwrap_or(0));
+                self.metrics.queue_messages.add(i64::try_from(message_count).unwrap_or(0));
                 self.wake.notify_one();
             }
             Err(item) => {
                 drop(state);
-                self.metrics.refuse(Refused::Queue);
-                refuse(item, &Refusal::overloaded("queue of the channel group is full"));
+                self.metrics.count_refusal(RefusalReason::QueueFull);
+                refuse_item(item, &Refusal::overloaded("queue of the channel group is full"));
             }
         }
     }
@@ -165,7 +165,7 @@ impl ChannelGroup {
                     self.state.lock().closed = true;
                 }
             }
-            while self.in_flight.load(Ordering::Relaxed) < ENTRIES_IN_FLIGHT {
+            while self.in_flight.load(Ordering::Relaxed) < ENTRIES_IN_FLIGHT_MAX {
                 let Some(entry) = self.next_entry() else { break };
                 self.propose(&group, entry);
             }
@@ -177,94 +177,95 @@ impl ChannelGroup {
     }
 
     /// Refuses all queued work, because the group could not be opened. The next request tries again.
-    pub fn open_failed(&self, refusal: &Refusal) {
+    pub fn fail_queued(&self, refusal: &Refusal) {
         let items: Vec<Item> = {
             let mut state = self.state.lock();
             state.started = false;
             state.queue.drain().collect()
         };
         for item in items {
-            self.metrics.queue_messages.sub(i64::try_from(item.messages).unwrap_or(0));
-            refuse(item, refusal);
+            self.metrics.queue_messages.sub(i64::try_from(item.message_count).unwrap_or(0));
+            refuse_item(item, refusal);
         }
     }
 
     fn next_entry(&self) -> Option<Entry> {
-        let version = if self.agreed.features() < CONVERSATIONS { VERSION } else { SENDERS_VERSION };
-        let next = self.state.lock().queue.next()?;
-        let entry = next.into_entry(version, unix_ms());
-        self.metrics.queue_messages.sub(i64::try_from(entry.messages).unwrap_or(0));
+        let version = if self.cluster_state.features() < CONVERSATIONS { VERSION } else { SENDERS_VERSION };
+        let batch = self.state.lock().queue.pop_entry_items()?;
+        let entry = batch.into_entry(version, unix_ms());
+        self.metrics.queue_messages.sub(i64::try_from(entry.message_count).unwrap_or(0));
         Some(entry)
     }
 
     fn propose(self: &Arc<Self>, group: &Group, entry: Entry) {
         self.in_flight.fetch_add(1, Ordering::Relaxed);
-        self.metrics.entry_messages.observe(f64::from(u32::try_from(entry.messages).unwrap_or(u32::MAX)));
+        self.metrics.entry_messages.observe(f64::from(u32::try_from(entry.message_count).unwrap_or(u32::MAX)));
         let this = Arc::clone(self);
         let items = entry.items;
-        let began = Instant::now();
-        let done = Box::new(move |outcome: Result<Proposed, ProposeError>| {
-            this.metrics.channel_propose.ended(began.elapsed(), outcome.is_ok());
-            this.answer(items, outcome);
+        let started = Instant::now();
+        let callback = Box::new(move |outcome: Result<AppliedProposal, ProposeError>| {
+            this.metrics.channel_propose.record(started.elapsed(), outcome.is_ok());
+            this.complete_items(items, outcome);
             this.in_flight.fetch_sub(1, Ordering::Relaxed);
             this.wake.notify_one();
         });
-        group.propose_with(entry.command, done);
+        group.propose_with(entry.command, callback);
     }
 
     /// Gives each request its results from a proposed entry.
-    fn answer(&self, items: Vec<Item>, outcome: Result<Proposed, ProposeError>) {
-        let proposed = match outcome {
-            Ok(proposed) => proposed,
+    fn complete_items(&self, items: Vec<Item>, outcome: Result<AppliedProposal, ProposeError>) {
+        let applied_proposal = match outcome {
+            Ok(applied_proposal) => applied_proposal,
             Err(error) => {
                 let refusal = Refusal::from(error);
-                items.into_iter().for_each(|item| refuse(item, &refusal));
+                items.into_iter().for_each(|item| refuse_item(item, &refusal));
                 return;
             }
         };
-        let mut r = Reader::new(&proposed.response);
+        let mut reader = Reader::new(&applied_proposal.response);
         for item in items {
-            let (pending, at) = match item.owner {
-                Owner::Append(pending, at) => (pending, at),
-                Owner::Command(done) => {
+            let (pending, channel_index) = match item.reply_to {
+                ReplyTo::Append(pending, channel_index) => (pending, channel_index),
+                ReplyTo::Command(result_tx) => {
                     // The error is ignored: the caller may have given up.
-                    drop(done.send(Ok(proposed)));
+                    drop(result_tx.send(Ok(applied_proposal)));
                     return;
                 }
             };
             // If a result is missing, the state machine could not read this part of the entry, and stored neither this nor the following parts.
-            let result = ChannelResult::read(&mut r).unwrap_or_else(|_| ChannelResult::Refused(Refusal::rejected("frame has no result")));
-            self.complete(&pending, at, result, proposed.index);
+            let result =
+                ChannelResult::read(&mut reader).unwrap_or_else(|_| ChannelResult::Refused(Refusal::rejected("frame has no result")));
+            self.complete_channel(&pending, channel_index, result, applied_proposal.index);
         }
     }
 
-    fn complete(&self, pending: &PendingAppend, at: usize, result: ChannelResult, index: u64) {
+    fn complete_channel(&self, pending: &PendingAppend, channel_index: usize, result: ChannelResult, log_index: u64) {
         match result {
-            ChannelResult::Refused(refusal) => pending.refuse(at, &refusal),
+            ChannelResult::Refused(refusal) => pending.refuse(channel_index, &refusal),
             ChannelResult::Stored { timestamp_s, messages } => {
                 let duplicates = messages.iter().filter(|message| message.duplicate).count();
                 self.metrics.duplicates.inc_by(duplicates as u64);
-                let new = messages.iter().filter(|message| !message.duplicate && message.seq != 0).count();
-                self.metrics.messages.inc_by(new as u64);
+                let stored_count = messages.iter().filter(|message| !message.duplicate && message.seq != 0).count();
+                self.metrics.messages_stored.inc_by(stored_count as u64);
                 let appended = pb::ChannelAppended {
                     error: None,
                     message_ids: messages.iter().map(|message| message.message_id).collect(),
                     message_seqs: messages.iter().map(|message| message.seq).collect(),
                     duplicates: messages.iter().map(|message| message.duplicate).collect(),
-                    group: u32::from(self.place.shard),
-                    index,
+                    group: u32::from(self.placement.shard),
+                    index: log_index,
                     timestamp: timestamp_s,
                 };
-                pending.complete(at, appended);
+                pending.complete(channel_index, appended);
             }
         }
     }
 }
 
-fn refuse(item: Item, refusal: &Refusal) {
-    match item.owner {
-        Owner::Append(pending, at) => pending.refuse(at, refusal),
+fn refuse_item(item: Item, refusal: &Refusal) {
+    match item.reply_to {
+        ReplyTo::Append(pending, channel_index) => pending.refuse(channel_index, refusal),
         // The error is ignored: the caller may have given up.
-        Owner::Command(done) => drop(done.send(Err(refusal.clone()))),
+        ReplyTo::Command(result_tx) => drop(result_tx.send(Err(refusal.clone()))),
     }
 }

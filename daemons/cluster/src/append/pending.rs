@@ -6,8 +6,8 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_telemetry::trace::{self, Step};
 
-use crate::answer::Answer;
 use crate::error::Refusal;
+use crate::response::PendingResponse;
 
 /// Collects the results of all channels of a request, possibly from several threads. Each channel holds a reference until it has its result. Dropping
 /// the last reference answers the request. Channels without a result are then reported as unknown.
@@ -16,44 +16,45 @@ pub(super) struct PendingAppend {
     /// Results, in the order of the channels in the request.
     results: Vec<OnceLock<pb::ChannelAppended>>,
     /// `None` only while the value is being dropped.
-    answer: Option<Answer>,
+    response: Option<PendingResponse>,
 }
 
 impl PendingAppend {
-    /// `channels`: number of channels in the request.
-    pub(super) fn new(channels: usize, answer: Answer) -> Self {
-        Self { results: (0..channels).map(|_| OnceLock::new()).collect(), answer: Some(answer) }
+    /// `channel_count`: number of channels in the request.
+    pub(super) fn new(channel_count: usize, response: PendingResponse) -> Self {
+        Self { results: (0..channel_count).map(|_| OnceLock::new()).collect(), response: Some(response) }
     }
 
-    /// Sets the result of the channel at index `at`. Call it exactly once for each channel.
-    pub(super) fn complete(&self, at: usize, result: pb::ChannelAppended) {
-        if trace::is_on() {
+    /// Sets the result of the channel at index `index`. Call it exactly once for each channel.
+    pub(super) fn complete(&self, index: usize, result: pb::ChannelAppended) {
+        if trace::is_enabled() {
             let stored = result.message_ids.iter().zip(&result.message_seqs).zip(&result.duplicates);
-            for ((message_id, _), _) in stored.filter(|((_, seq), again)| **seq != 0 && !**again) {
-                trace::note(Step::Stored, *message_id);
+            for ((message_id, _), _) in stored.filter(|((_, seq), is_duplicate)| **seq != 0 && !**is_duplicate) {
+                trace::record(Step::Stored, *message_id);
             }
         }
-        let taken = self.results.get(at).is_some_and(|place| place.set(result).is_ok());
-        debug_assert!(taken, "channel {at} must exist and get only one result");
+        let was_set = self.results.get(index).is_some_and(|cell| cell.set(result).is_ok());
+        debug_assert!(was_set, "channel {index} must exist and get only one result");
     }
 
-    /// Refuses the channel at index `at`.
-    pub(super) fn refuse(&self, at: usize, refusal: &Refusal) {
-        self.complete(at, refused(refusal));
+    /// Refuses the channel at index `index`.
+    pub(super) fn refuse(&self, index: usize, refusal: &Refusal) {
+        self.complete(index, refused_result(refusal));
     }
 }
 
 impl Drop for PendingAppend {
     fn drop(&mut self) {
-        let Some(answer) = self.answer.take() else { return };
+        let Some(response) = self.response.take() else { return };
         let results = std::mem::take(&mut self.results).into_iter();
-        let channels =
-            results.map(|result| result.into_inner().unwrap_or_else(|| refused(&Refusal::unknown("channel was dropped")))).collect();
-        answer.done(ReplyResult::Append(pb::AppendReply { channels }));
+        let channels = results
+            .map(|result| result.into_inner().unwrap_or_else(|| refused_result(&Refusal::unknown_outcome("channel was dropped"))))
+            .collect();
+        response.respond(ReplyResult::Append(pb::AppendReply { channels }));
     }
 }
 
-fn refused(refusal: &Refusal) -> pb::ChannelAppended {
+fn refused_result(refusal: &Refusal) -> pb::ChannelAppended {
     pb::ChannelAppended { error: Some(refusal.to_proto()), ..pb::ChannelAppended::default() }
 }
 
@@ -65,18 +66,18 @@ mod tests {
     use wk_proto::cluster::v1::Code;
 
     use super::*;
-    use crate::answer::Standing;
+    use crate::response::NodeStatus;
 
     #[test]
-    fn a_request_is_answered_with_its_last_channel_whatever_thread_has_it() {
+    fn responds_when_the_last_reference_is_dropped() {
         let (sender, mut replies) = mpsc::channel(1);
         let gauge = wk_telemetry::Metrics::new().gauge("wk_test_open", "Test.");
-        let answer = Answer::new(7, sender.try_reserve_owned().expect("room"), gauge.clone(), Standing::default());
-        let pending = Arc::new(PendingAppend::new(4, answer));
+        let response = PendingResponse::new(7, sender.try_reserve_owned().expect("room"), gauge.clone(), NodeStatus::default());
+        let pending = Arc::new(PendingAppend::new(4, response));
         std::thread::scope(|scope| {
-            for at in 0..3 {
+            for index in 0..3 {
                 let pending = Arc::clone(&pending);
-                scope.spawn(move || pending.complete(at, pb::ChannelAppended { index: at as u64, ..Default::default() }));
+                scope.spawn(move || pending.complete(index, pb::ChannelAppended { index: index as u64, ..Default::default() }));
             }
         });
         assert!(replies.try_recv().is_err() && gauge.get() == 1, "one channel is missing");

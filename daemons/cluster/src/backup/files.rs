@@ -1,140 +1,141 @@
 //! Lists the files of a backup.
 
-use std::fs::{self, File as Opened};
+use std::fs::{self, File as FsFile};
 use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use wk_backup::File;
+use wk_backup::FileEntry;
 
-use super::{BackupError, file_at};
+use super::{BackupError, file_error};
 
 /// Prefix of the names of the database files.
-const STATE: &str = "cluster/data";
+const DB_PREFIX: &str = "cluster/data";
 
 /// Locations of the files outside of the database that belong to a backup. Missing files are left out.
 #[derive(Debug, Clone, Default)]
-pub struct Beside {
+pub struct ExtraFiles {
     /// Data folder. It contains the manager's password and secret, and the settings of plugins.
-    pub data: PathBuf,
+    pub data_dir: PathBuf,
     /// `rootDir`, which by default contains the data folder.
-    pub root: PathBuf,
+    pub root_dir: PathBuf,
     /// Folder with the programs of plugins.
-    pub plugins: PathBuf,
+    pub plugins_dir: PathBuf,
     /// Folder with the data of plugins.
-    pub plugin_data: PathBuf,
-    pub file: Option<PathBuf>,
+    pub plugin_data_dir: PathBuf,
+    pub config_file: Option<PathBuf>,
     /// Security settings of this node, which a restored node needs too.
     pub protections: Vec<String>,
 }
 
 /// File in a backup, with its path on this machine.
 #[derive(Debug)]
-pub(super) struct Source {
-    pub(super) file: File,
+pub(super) struct SourceFile {
+    pub(super) file: FileEntry,
     pub(super) path: PathBuf,
 }
 
-impl Source {
+impl SourceFile {
     /// Opens the file. If it was removed after it was listed, the backup contains zeros instead, because plugins may remove their files at any time.
     /// A missing database file is an error.
     pub(super) fn open(&self) -> Result<Box<dyn Read>, BackupError> {
-        match Opened::open(&self.path) {
+        match FsFile::open(&self.path) {
             Ok(file) => Ok(Box::new(file)),
-            Err(err) if err.kind() == io::ErrorKind::NotFound && !self.file.name.starts_with(STATE) => Ok(Box::new(io::empty())),
-            Err(err) => Err(file_at("read", &self.path)(err)),
+            Err(err) if err.kind() == io::ErrorKind::NotFound && !self.file.name.starts_with(DB_PREFIX) => Ok(Box::new(io::empty())),
+            Err(err) => Err(file_error("read", &self.path)(err)),
         }
     }
 }
 
-impl Beside {
+impl ExtraFiles {
     /// Takes the paths from a configuration. `file` stays empty, because the configuration does not contain its own path.
-    pub fn of(config: &wk_config::Config) -> Self {
+    pub fn from_config(config: &wk_config::Config) -> Self {
         Self {
-            data: config.data_path(),
-            root: config.root_path(),
-            plugins: config.plugins_path(),
-            plugin_data: config.plugin_data_path(),
-            file: None,
+            data_dir: config.data_path(),
+            root_dir: config.root_path(),
+            plugins_dir: config.plugins_path(),
+            plugin_data_dir: config.plugin_data_path(),
+            config_file: None,
             protections: config.protections(),
         }
     }
 
-    pub(super) fn files(&self, with_plugins: bool) -> Result<Vec<Source>, BackupError> {
+    pub(super) fn list(&self, with_plugins: bool) -> Result<Vec<SourceFile>, BackupError> {
         let mut files = Vec::new();
-        if let Some(path) = &self.file {
-            files.extend(one("config/wukongim.yaml".to_owned(), path.clone())?);
+        if let Some(path) = &self.config_file {
+            files.extend(stat_file("config/wukongim.yaml".to_owned(), path.clone())?);
         }
         for name in ["api/password", "api/jwt.secret", "api/operators"] {
-            files.extend(one(name.to_owned(), self.data.join(name))?);
+            files.extend(stat_file(name.to_owned(), self.data_dir.join(name))?);
         }
-        files.extend(all("plugin-host", &self.data.join("plugin-host"))?);
+        files.extend(list_folder("plugin-host", &self.data_dir.join("plugin-host"))?);
         if with_plugins {
-            files.extend(all("plugins", &self.plugins)?);
-            if !self.plugin_data.starts_with(&self.plugins) {
+            files.extend(list_folder("plugins", &self.plugins_dir)?);
+            if !self.plugin_data_dir.starts_with(&self.plugins_dir) {
                 // The default folder of the plugin data is not in use.
                 files.retain(|source| !source.file.name.starts_with("plugins/plugindata/"));
-                files.extend(all("plugins/plugindata", &self.plugin_data)?);
+                files.extend(list_folder("plugins/plugindata", &self.plugin_data_dir)?);
             }
         }
         Ok(files)
     }
 }
 
-/// Copies the API's records of erased people, and its audit log (the *ledger*). Call it before the database is copied. Otherwise a record could say
-/// that a person is erased while the copied database still has their data.
-pub(super) fn records(data: &Path, copy: &Path) -> Result<Vec<Source>, BackupError> {
-    // If the ledger is rotated in between, its entries appear twice, but none is missing.
-    let ledgers = ["api/ledger", "api/ledger.1"].map(|name| one(name.to_owned(), data.join(name)));
-    let mut sources = all("api/erased", &data.join("api/erased"))?;
-    for ledger in ledgers {
-        sources.extend(ledger?);
+/// Copies the API's records of erased users, and its audit log. Call it before the database is copied. Otherwise a record could say
+/// that a user is erased while the copied database still has their data.
+pub(super) fn copy_audit_files(data_dir: &Path, temp_dir: &Path) -> Result<Vec<SourceFile>, BackupError> {
+    // If the audit log is rotated in between, its entries appear twice, but none is missing.
+    let audit_logs = ["api/ledger", "api/ledger.1"].map(|name| stat_file(name.to_owned(), data_dir.join(name)));
+    let mut sources = list_folder("api/erased", &data_dir.join("api/erased"))?;
+    for audit_log in audit_logs {
+        sources.extend(audit_log?);
     }
-    for Source { file, path } in sources {
-        let to = copy.join(&file.name);
-        let copied = fs::create_dir_all(to.parent().unwrap_or(copy)).and_then(|()| fs::copy(&path, &to));
+    for SourceFile { file, path } in sources {
+        let destination = temp_dir.join(&file.name);
+        let copied = fs::create_dir_all(destination.parent().unwrap_or(temp_dir)).and_then(|()| fs::copy(&path, &destination));
         match copied {
-            Err(err) if err.kind() != io::ErrorKind::NotFound => return Err(file_at("copy", &path)(err)),
+            Err(err) if err.kind() != io::ErrorKind::NotFound => return Err(file_error("copy", &path)(err)),
             _ => {}
         }
     }
-    all("api", &copy.join("api"))
+    list_folder("api", &temp_dir.join("api"))
 }
 
-pub(super) fn of_state(copy: &Path) -> Result<Vec<Source>, BackupError> {
-    all(STATE, copy)
+pub(super) fn list_db_files(checkpoint: &Path) -> Result<Vec<SourceFile>, BackupError> {
+    list_folder(DB_PREFIX, checkpoint)
 }
 
 /// Returns one file. `None`: it does not exist, or is not a regular file.
-fn one(name: String, path: PathBuf) -> Result<Option<Source>, BackupError> {
+fn stat_file(name: String, path: PathBuf) -> Result<Option<SourceFile>, BackupError> {
     match fs::metadata(&path) {
         Ok(meta) if meta.is_file() => {
-            let program = meta.permissions().mode() & 0o111 != 0;
-            Ok(Some(Source { file: File { name, bytes: meta.len(), program }, path }))
+            let executable = meta.permissions().mode() & 0o111 != 0;
+            Ok(Some(SourceFile { file: FileEntry { name, bytes: meta.len(), executable }, path }))
         }
         Ok(_) => Ok(None),
         Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(err) => Err(file_at("read", &path)(err)),
+        Err(err) => Err(file_error("read", &path)(err)),
     }
 }
 
 /// Returns all files below a folder, sorted by name. Links to folders are not followed, because they may lead anywhere.
-fn all(name: &str, folder: &Path) -> Result<Vec<Source>, BackupError> {
+fn list_folder(name: &str, folder: &Path) -> Result<Vec<SourceFile>, BackupError> {
     let (mut files, mut folders) = (Vec::new(), vec![(name.to_owned(), folder.to_owned())]);
     while let Some((name, folder)) = folders.pop() {
         let entries = match fs::read_dir(&folder) {
             Err(err) if err.kind() == io::ErrorKind::NotFound => continue,
-            entries => entries.map_err(file_at("read", &folder))?,
+            entries => entries.map_err(file_error("read", &folder))?,
         };
         for entry in entries {
-            let entry = entry.map_err(file_at("read", &folder))?;
+            let entry = entry.map_err(file_error("read", &folder))?;
             let path = entry.path();
-            let own = entry.file_name().into_string().map_err(|_| file_at("read", &path)(io::Error::other("its name is no text")))?;
-            let name = format!("{name}/{own}");
+            let file_name =
+                entry.file_name().into_string().map_err(|_| file_error("read", &path)(io::Error::other("its name is no text")))?;
+            let name = format!("{name}/{file_name}");
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 folders.push((name, path));
             } else {
-                files.extend(one(name, path)?);
+                files.extend(stat_file(name, path)?);
             }
         }
     }
@@ -149,77 +150,78 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_named_and_what_is_missing_is_left_out() {
-        let root = tempfile::tempdir().unwrap();
-        let put = |name: &str| {
-            let path = root.path().join(name);
+    fn lists_files_by_archive_name_and_skips_missing_ones() {
+        let root_dir = tempfile::tempdir().unwrap();
+        let write_file = |name: &str| {
+            let path = root_dir.path().join(name);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(&path, name).unwrap();
             path
         };
-        let (data, plugins) = (root.path().join("data"), root.path().join("plugins"));
+        let (data_dir, plugins_dir) = (root_dir.path().join("data"), root_dir.path().join("plugins"));
         for name in ["data/api/password", "data/plugin-host/a.json", "plugins/plugindata/old", "kept/a/b"] {
-            put(name);
+            write_file(name);
         }
-        fs::set_permissions(put("plugins/robot"), fs::Permissions::from_mode(0o700)).unwrap();
-        symlink("/", plugins.join("everything")).unwrap();
-        symlink("nowhere", plugins.join("broken")).unwrap();
-        let beside = Beside {
-            data,
-            root: root.path().to_owned(),
-            plugins: plugins.clone(),
-            plugin_data: plugins.join("plugindata"),
-            file: Some(put("my.yaml")),
+        fs::set_permissions(write_file("plugins/robot"), fs::Permissions::from_mode(0o700)).unwrap();
+        symlink("/", plugins_dir.join("everything")).unwrap();
+        symlink("nowhere", plugins_dir.join("broken")).unwrap();
+        let extra_files = ExtraFiles {
+            data_dir,
+            root_dir: root_dir.path().to_owned(),
+            plugins_dir: plugins_dir.clone(),
+            plugin_data_dir: plugins_dir.join("plugindata"),
+            config_file: Some(write_file("my.yaml")),
             protections: Vec::new(),
         };
-        let names = |beside: &Beside, with_plugins| {
-            let files = beside.files(with_plugins).unwrap();
-            files.into_iter().map(|source| (source.file.name, source.file.program)).collect::<Vec<_>>()
+        let names = |extra_files: &ExtraFiles, with_plugins| {
+            let files = extra_files.list(with_plugins).unwrap();
+            files.into_iter().map(|source| (source.file.name, source.file.executable)).collect::<Vec<_>>()
         };
-        let own = ["config/wukongim.yaml", "api/password", "plugin-host/a.json"].map(|name| (name.to_owned(), false));
-        assert_eq!(names(&beside, false), own);
-        let with = |data: &str| [own.to_vec(), vec![(data.to_owned(), false), ("plugins/robot".to_owned(), true)]].concat();
-        assert_eq!(names(&beside, true), with("plugins/plugindata/old"));
-        let mut elsewhere = names(&Beside { plugin_data: root.path().join("kept"), ..beside }, true);
-        elsewhere.sort();
-        let mut expected = with("plugins/plugindata/a/b");
+        let base_files = ["config/wukongim.yaml", "api/password", "plugin-host/a.json"].map(|name| (name.to_owned(), false));
+        assert_eq!(names(&extra_files, false), base_files);
+        let expected_with =
+            |data_dir: &str| [base_files.to_vec(), vec![(data_dir.to_owned(), false), ("plugins/robot".to_owned(), true)]].concat();
+        assert_eq!(names(&extra_files, true), expected_with("plugins/plugindata/old"));
+        let mut relocated = names(&ExtraFiles { plugin_data_dir: root_dir.path().join("kept"), ..extra_files }, true);
+        relocated.sort();
+        let mut expected = expected_with("plugins/plugindata/a/b");
         expected.sort();
-        assert_eq!(elsewhere, expected);
-        assert_eq!(names(&Beside::default(), true), []);
+        assert_eq!(relocated, expected);
+        assert_eq!(names(&ExtraFiles::default(), true), []);
     }
 
     #[test]
-    fn records_of_erased_people_are_as_old_as_the_state() {
+    fn audit_files_are_copied_before_the_checkpoint() {
         let root = tempfile::tempdir().unwrap();
-        let (data, copy) = (root.path().join("data"), root.path().join("copy"));
-        fs::create_dir_all(data.join("api/erased")).unwrap();
+        let (data_dir, temp_dir) = (root.path().join("data"), root.path().join("copy"));
+        fs::create_dir_all(data_dir.join("api/erased")).unwrap();
         for name in ["api/erased/a.json", "api/ledger", "api/ledger.1", "api/charts"] {
-            fs::write(data.join(name), "before").unwrap();
+            fs::write(data_dir.join(name), "before").unwrap();
         }
-        let sources = records(&data, &copy).unwrap();
-        fs::write(data.join("api/erased/a.json"), "after the state").unwrap();
+        let sources = copy_audit_files(&data_dir, &temp_dir).unwrap();
+        fs::write(data_dir.join("api/erased/a.json"), "after the state").unwrap();
         let names: Vec<&str> = sources.iter().map(|source| source.file.name.as_str()).collect();
         assert_eq!(names, ["api/erased/a.json", "api/ledger", "api/ledger.1"]);
         assert_eq!(io::read_to_string(sources[0].open().unwrap()).unwrap(), "before");
-        assert!(records(&root.path().join("none"), &root.path().join("other")).unwrap().is_empty());
+        assert!(copy_audit_files(&root.path().join("none"), &root.path().join("other")).unwrap().is_empty());
     }
 
     #[test]
-    fn only_what_lies_beside_the_state_may_go_meanwhile() {
+    fn only_non_database_files_may_vanish_during_backup() {
         let root = tempfile::tempdir().unwrap();
         let table = root.path().join("000007.sst");
         fs::write(&table, "rows").unwrap();
-        let (state, beside) = (of_state(root.path()).unwrap(), all("plugins", root.path()).unwrap());
-        assert!(state[0].open().is_ok() && beside[0].open().is_ok());
+        let (db_files, extra_files) = (list_db_files(root.path()).unwrap(), list_folder("plugins", root.path()).unwrap());
+        assert!(db_files[0].open().is_ok() && extra_files[0].open().is_ok());
         fs::remove_file(table).unwrap();
-        assert!(state[0].open().is_err() && beside[0].open().is_ok());
+        assert!(db_files[0].open().is_err() && extra_files[0].open().is_ok());
     }
 
     #[test]
-    fn a_file_that_cannot_be_read_is_named() {
+    fn read_error_names_the_file() {
         let root = tempfile::tempdir().unwrap();
         fs::write(root.path().join("api"), "a file, where a folder should be").unwrap();
-        let error = Beside { data: root.path().to_owned(), ..Beside::default() }.files(false).unwrap_err();
+        let error = ExtraFiles { data_dir: root.path().to_owned(), ..ExtraFiles::default() }.list(false).unwrap_err();
         assert!(error.to_string().contains("api/password"), "{error}");
     }
 }

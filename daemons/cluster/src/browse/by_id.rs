@@ -10,85 +10,110 @@ use wk_proto::cluster::v1 as pb;
 use wk_store::{DataDb, StoreError};
 use wk_types::Bucket;
 
-use super::list::{PLACES, bucket_of, fresh, range};
-use super::sorted::{Buckets, First, Keys, Name, SUB_BYTES};
+use super::list::{ROW_KINDS, decode_unique_channel, parse_bucket, row_kind_prefix};
+use super::sorted_scan::{BucketRange, IdKey, KeyLayout, PageCollector, SUB_ID_BYTES};
 use crate::error::Refusal;
-use crate::limits::SORTED_TIME;
+use crate::limits::LIST_PAGE_TIMEOUT;
 use crate::shard::keys;
 
 /// Number of buckets that are read between two checks of the time.
-const TOGETHER: u16 = 16;
+const BUCKETS_PER_BATCH: u16 = 16;
 /// First byte of a page cursor that includes a range of buckets. Other cursors begin with a channel type, which is never 0.
-const PART: u8 = 0;
+const RANGE_CURSOR_TAG: u8 = 0;
 
 /// Sorted channels, without duplicates.
-pub(super) fn channels(db: &DataDb, request: &pb::ChannelsRequest, buckets: &Buckets, limit: usize) -> Result<pb::ChannelsReply, Refusal> {
-    within(db, request, buckets, limit, SORTED_TIME)
+pub(super) fn list_channels(
+    db: &DataDb,
+    request: &pb::ChannelsRequest,
+    buckets: &BucketRange,
+    limit: usize,
+) -> Result<pb::ChannelsReply, Refusal> {
+    list_with_timeout(db, request, buckets, limit, LIST_PAGE_TIMEOUT)
 }
 
-fn within(db: &DataDb, request: &pb::ChannelsRequest, all: &Buckets, limit: usize, time: Duration) -> Result<pb::ChannelsReply, Refusal> {
-    let (Buckets(mut part), after) = decode(&request.after, all)?;
-    let (mut first, begun) = (First::new(limit, after.clone(), &request.prefix), Instant::now());
-    for from in part.clone().step_by(usize::from(TOGETHER)) {
-        let to = from.saturating_add(TOGETHER - 1).min(*part.end());
-        look(db, request, &Buckets(from..=to), &mut first)?;
+fn list_with_timeout(
+    db: &DataDb,
+    request: &pb::ChannelsRequest,
+    all_buckets: &BucketRange,
+    limit: usize,
+    timeout: Duration,
+) -> Result<pb::ChannelsReply, Refusal> {
+    let (BucketRange(mut bucket_range), after) = decode_cursor(&request.after, all_buckets)?;
+    let (mut page, started) = (PageCollector::new(limit, after.clone(), &request.prefix), Instant::now());
+    for from in bucket_range.clone().step_by(usize::from(BUCKETS_PER_BATCH)) {
+        let to = from.saturating_add(BUCKETS_PER_BATCH - 1).min(*bucket_range.end());
+        scan_buckets(db, request, &BucketRange(from..=to), &mut page)?;
         // Only the first page of a bucket range may stop early. Later pages must search the same buckets as the first.
-        if after.is_none() && begun.elapsed() >= time {
-            part = *part.start()..=to;
+        if after.is_none() && started.elapsed() >= timeout {
+            bucket_range = *bucket_range.start()..=to;
             break;
         }
     }
-    let (last, partial) = (first.kept.last_key_value().map(|(name, _)| name), part != all.0);
-    let next = match last.filter(|_| first.bound.is_some()) {
-        Some(name) if partial => encode_part(*part.start(), *part.end(), Some(name)),
-        Some(name) => encode(name),
-        None if part.end() < all.0.end() => encode_part(part.end() + 1, *all.0.end(), None),
+    let (last, partial) = (page.selected.last_key_value().map(|(sort_key, _)| sort_key), bucket_range != all_buckets.0);
+    let next = match last.filter(|_| page.first_excluded.is_some()) {
+        Some(sort_key) if partial => encode_range_cursor(*bucket_range.start(), *bucket_range.end(), Some(sort_key)),
+        Some(sort_key) => encode_cursor(sort_key),
+        None if bucket_range.end() < all_buckets.0.end() => encode_range_cursor(bucket_range.end() + 1, *all_buckets.0.end(), None),
         None => Vec::new(),
     };
-    let channels = first.kept.into_iter().map(|((_, kind), id)| pb::ChannelRef { id, r#type: kind }).collect();
+    let channels = page.selected.into_iter().map(|((_, channel_type), id)| pb::ChannelRef { id, r#type: channel_type }).collect();
     Ok(pb::ChannelsReply { channels, next, sorted: true, partial, total: None, of_demo: 0 })
 }
 
 /// Reads the channels of these buckets.
-fn look(db: &DataDb, request: &pb::ChannelsRequest, buckets: &Buckets, first: &mut First<String>) -> Result<(), Refusal> {
-    for place in 0..PLACES {
+fn scan_buckets(
+    db: &DataDb,
+    request: &pb::ChannelsRequest,
+    buckets: &BucketRange,
+    page: &mut PageCollector<String>,
+) -> Result<(), Refusal> {
+    for row_kind in 0..ROW_KINDS {
         // A channel that has only a command log is sorted by the key of that log.
-        let (lead, tail) = [(1, 0), (3, 0), (2, SUB_BYTES)][usize::from(place)];
-        let keys = Keys { cf: range(Bucket::of(""), place).0, table: &|bucket| range(bucket, place).1, lead, tail, time: SORTED_TIME };
-        keys.walk(db, buckets, &request.prefix, &first.start.clone(), |bucket, key, _| {
-            let shape = || StoreError::Shape { what: "key of a channel" };
-            let (id, kind) = match place {
-                2 => keys::row_decode(key).ok_or_else(shape)?,
+        let (header, suffix_bytes) = [(1, 0), (3, 0), (2, SUB_ID_BYTES)][usize::from(row_kind)];
+        let layout = KeyLayout {
+            cf: row_kind_prefix(Bucket::for_key(""), row_kind).0,
+            bucket_prefix: &|bucket| row_kind_prefix(bucket, row_kind).1,
+            header_bytes: header,
+            suffix_bytes,
+            timeout: LIST_PAGE_TIMEOUT,
+        };
+        layout.scan(db, buckets, &request.prefix, &page.start_id.clone(), |bucket, key, _| {
+            let malformed = || StoreError::Malformed { what: "key of a channel" };
+            let (id, channel_type) = match row_kind {
+                2 => keys::decode_row_key(key).ok_or_else(malformed)?,
                 _ => key
-                    .split_at_checked(lead)
-                    .and_then(|(lead, id)| Some((std::str::from_utf8(id).ok()?, u32::from(*lead.first()?))))
-                    .ok_or_else(shape)?,
+                    .split_at_checked(header)
+                    .and_then(|(header, id)| Some((std::str::from_utf8(id).ok()?, u32::from(*header.first()?))))
+                    .ok_or_else(malformed)?,
             };
-            if request.r#type != 0 && request.r#type != kind {
-                // In places 0 and 1 (see `PLACES`) the key begins with the channel type, so the other rows of this type can be skipped.
-                return Ok(place == 2);
+            if request.r#type != 0 && request.r#type != channel_type {
+                // In row kinds 0 and 1 (see `ROW_KINDS`) the key begins with the channel type, so the other rows of this type can be skipped.
+                return Ok(row_kind == 2);
             }
-            first.offer(id, kind, id.len(), || Ok(fresh(db, bucket, place, key)?.map(|(_, id)| id)))
+            page.consider(id, channel_type, id.len(), || Ok(decode_unique_channel(db, bucket, row_kind, key)?.map(|(_, id)| id)))
         })?;
     }
     Ok(())
 }
 
 /// Decodes a page cursor: the buckets to search, and the name after which the page begins.
-fn decode(place: &[u8], all: &Buckets) -> Result<(Buckets, Option<Name>), Refusal> {
-    let name = |bytes: &[u8]| bytes.split_first().map(|(kind, id)| (String::from_utf8_lossy(id).into_owned(), u32::from(*kind)));
-    let Some(part) = place.strip_prefix(&[PART]) else { return Ok((Buckets(all.0.clone()), name(place))) };
-    let (&[a, b, c, d], after) = part.split_first_chunk().ok_or_else(|| Refusal::rejected("after is no place"))?;
-    let bucket = |high, low| Ok::<_, Refusal>(bucket_of(u16::from_be_bytes([high, low]).into())?.index());
-    Ok((Buckets(bucket(a, b)?..=bucket(c, d)?), name(after)))
+fn decode_cursor(cursor: &[u8], all_buckets: &BucketRange) -> Result<(BucketRange, Option<IdKey>), Refusal> {
+    let decode_key =
+        |bytes: &[u8]| bytes.split_first().map(|(channel_type, id)| (String::from_utf8_lossy(id).into_owned(), u32::from(*channel_type)));
+    let Some(range_bytes) = cursor.strip_prefix(&[RANGE_CURSOR_TAG]) else {
+        return Ok((BucketRange(all_buckets.0.clone()), decode_key(cursor)));
+    };
+    let (&[a, b, c, d], after) = range_bytes.split_first_chunk().ok_or_else(|| Refusal::rejected("after is no place"))?;
+    let bucket = |high, low| Ok::<_, Refusal>(parse_bucket(u16::from_be_bytes([high, low]).into())?.index());
+    Ok((BucketRange(bucket(a, b)?..=bucket(c, d)?), decode_key(after)))
 }
 
-fn encode((id, kind): &Name) -> Vec<u8> {
-    [&[u8::try_from(*kind).unwrap_or(0)], id.as_bytes()].concat()
+fn encode_cursor((id, channel_type): &IdKey) -> Vec<u8> {
+    [&[u8::try_from(*channel_type).unwrap_or(0)], id.as_bytes()].concat()
 }
 
-fn encode_part(first: u16, last: u16, after: Option<&Name>) -> Vec<u8> {
-    [&[PART][..], &first.to_be_bytes(), &last.to_be_bytes(), &after.map(encode).unwrap_or_default()].concat()
+fn encode_range_cursor(first: u16, last: u16, after: Option<&IdKey>) -> Vec<u8> {
+    [&[RANGE_CURSOR_TAG][..], &first.to_be_bytes(), &last.to_be_bytes(), &after.map(encode_cursor).unwrap_or_default()].concat()
 }
 
 #[cfg(test)]
@@ -99,24 +124,24 @@ mod tests {
     use super::*;
 
     /// All channels from all pages, and the number of pages that were partial.
-    fn pages(db: &DataDb, mut request: pb::ChannelsRequest, limit: usize, time: Duration) -> (Vec<String>, usize) {
-        let all = Buckets(0..=BUCKETS - 1);
+    fn collect_pages(db: &DataDb, mut request: pb::ChannelsRequest, limit: usize, timeout: Duration) -> (Vec<String>, usize) {
+        let all_buckets = BucketRange(0..=BUCKETS - 1);
         let mut found = Vec::new();
-        let mut parts = 0;
+        let mut partial_pages = 0;
         loop {
-            let reply = within(db, &request, &all, limit, time).unwrap();
+            let reply = list_with_timeout(db, &request, &all_buckets, limit, timeout).unwrap();
             assert!(reply.sorted && reply.channels.is_sorted_by_key(|channel| channel.id.clone()) && reply.channels.len() <= limit);
             found.extend(reply.channels.into_iter().map(|channel| channel.id));
-            parts += usize::from(reply.partial);
+            partial_pages += usize::from(reply.partial);
             if reply.next.is_empty() {
-                return (found, parts);
+                return (found, partial_pages);
             }
             request.after = reply.next;
         }
     }
 
     #[test]
-    fn without_time_for_all_buckets_every_channel_still_comes_once() {
+    fn partial_pages_return_each_channel_once() {
         let folder = tempfile::tempdir().unwrap();
         let db = DataDb::open(folder.path(), &Options::default()).unwrap();
         let mut batch = Batch::new();
@@ -127,15 +152,18 @@ mod tests {
         }
         db.write(&batch).unwrap();
         let request = pb::ChannelsRequest { r#type: 3, prefix: "g".into(), ..Default::default() };
-        let wanted: Vec<String> = (0..1_000).step_by(10).map(|n| format!("g{n:03}")).collect();
+        let expected: Vec<String> = (0..1_000).step_by(10).map(|n| format!("g{n:03}")).collect();
         for limit in [9, 1_000] {
-            assert_eq!(pages(&db, request.clone(), limit, Duration::MAX), (wanted.clone(), 0), "pages of {limit}");
-            let (mut found, parts) = pages(&db, request.clone(), limit, Duration::ZERO);
+            assert_eq!(collect_pages(&db, request.clone(), limit, Duration::MAX), (expected.clone(), 0), "pages of {limit}");
+            let (mut found, partial_pages) = collect_pages(&db, request.clone(), limit, Duration::ZERO);
             found.sort_unstable();
-            assert_eq!(found, wanted, "pages of {limit}");
-            assert!(parts >= usize::from(BUCKETS / TOGETHER), "{parts}");
+            assert_eq!(found, expected, "pages of {limit}");
+            assert!(partial_pages >= usize::from(BUCKETS / BUCKETS_PER_BATCH), "{partial_pages}");
         }
-        let all = Buckets(0..=BUCKETS - 1);
-        assert!(decode(&[PART, 1], &all).is_err() && decode(&[PART, 0, 0, 255, 255], &all).is_err());
+        let all_buckets = BucketRange(0..=BUCKETS - 1);
+        assert!(
+            decode_cursor(&[RANGE_CURSOR_TAG, 1], &all_buckets).is_err()
+                && decode_cursor(&[RANGE_CURSOR_TAG, 0, 0, 255, 255], &all_buckets).is_err()
+        );
     }
 }

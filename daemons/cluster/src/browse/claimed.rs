@@ -6,28 +6,28 @@ use wk_proto::cluster::v1 as pb;
 use wk_store::{Cf, DataDb, Direction};
 use wk_types::Bucket;
 
-use super::search::log_of;
+use super::search::decode_channel;
 use crate::error::Refusal;
-use crate::limits::SORTED_TIME;
+use crate::limits::LIST_PAGE_TIMEOUT;
 
-/// Lists the claimed channels of `bucket` and all later buckets. Ends early after [`SORTED_TIME`].
-pub(super) fn channels(db: &DataDb, request: &pb::ChannelsRequest, bucket: Bucket, limit: usize) -> Result<pb::ChannelsReply, Refusal> {
-    let begin = bucket.index().to_be_bytes();
-    let from = if request.after.is_empty() { begin.to_vec() } else { [&request.after[..], &[0]].concat() };
+/// Lists the claimed channels of `bucket` and all later buckets. Ends early after [`LIST_PAGE_TIMEOUT`].
+pub(super) fn list_claimed(db: &DataDb, request: &pb::ChannelsRequest, bucket: Bucket, limit: usize) -> Result<pb::ChannelsReply, Refusal> {
+    let bucket_prefix = bucket.index().to_be_bytes();
+    let from = if request.after.is_empty() { bucket_prefix.to_vec() } else { [&request.after[..], &[0]].concat() };
     let mut reply = pb::ChannelsReply::default();
-    let mut fault = Ok(());
-    let begun = Instant::now();
-    db.visit(Cf::Chan, &from, &[u8::MAX; 3], Direction::Forward, |key, value| {
-        match log_of(key, value) {
+    let mut result = Ok(());
+    let started = Instant::now();
+    db.scan(Cf::Chan, &from, &[u8::MAX; 3], Direction::Forward, |key, value| {
+        match decode_channel(key, value) {
             Ok((_, row, channel)) if row.claimed => reply.channels.push(channel),
             Ok(_) => {}
-            Err(error) => fault = Err(error),
+            Err(error) => result = Err(error),
         }
-        if reply.channels.len() == limit || begun.elapsed() > SORTED_TIME {
+        if reply.channels.len() == limit || started.elapsed() > LIST_PAGE_TIMEOUT {
             reply.next = key.to_vec();
         }
-        fault.is_ok() && reply.next.is_empty()
+        result.is_ok() && reply.next.is_empty()
     })?;
-    fault?;
+    result?;
     Ok(reply)
 }

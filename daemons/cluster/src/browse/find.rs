@@ -1,100 +1,102 @@
 //! Finds messages of one channel by sequence number, id or client number.
 
 use bytes::BytesMut;
-use wk_link::record::Stored;
+use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
 use wk_store::{DataDb, Direction};
 
-use super::log::Log;
-use super::numbers::by_numbers;
-use crate::channel::read::channel;
+use super::message_log::MessageLog;
+use super::msg_no_lookup::find_by_client_msg_nos;
+use crate::channel::read::read_channel;
 use crate::channel::rows::len_u32;
 use crate::error::Refusal;
-use crate::limits::{ANSWER_BYTES_MAX, COMPARED_MAX, COMPARED_QUICKLY, EXTENT_ROWS, ROWS_MAX};
+use crate::limits::{EXACT_SIZE_ROWS_MAX, LOOKUP_ROWS_MAX, QUICK_LOOKUP_ROWS_MAX, RESPONSE_BYTES_MAX, ROWS_MAX};
 
 /// Finds single messages.
-pub fn find(db: &DataDb, request: &pb::FindRequest) -> Result<pb::FindReply, Refusal> {
-    Ok(look(db, request, COMPARED_MAX)?.unwrap_or_default())
+pub fn find_messages(db: &DataDb, request: &pb::FindRequest) -> Result<pb::FindReply, Refusal> {
+    Ok(find_with_limit(db, request, LOOKUP_ROWS_MAX)?.unwrap_or_default())
 }
 
-/// Like [`find()`], but compares fewer than [`COMPARED_QUICKLY`] messages. Returns `None` if that is not enough. Then [`find()`] must be used.
-pub fn find_quickly(db: &DataDb, request: &pb::FindRequest) -> Result<Option<pb::FindReply>, Refusal> {
-    look(db, request, COMPARED_QUICKLY)
+/// Like [`find_messages()`], but compares fewer than [`QUICK_LOOKUP_ROWS_MAX`] messages. Returns `None` if that is not enough. Then [`find_messages()`] must be used.
+pub fn try_find_quickly(db: &DataDb, request: &pb::FindRequest) -> Result<Option<pb::FindReply>, Refusal> {
+    find_with_limit(db, request, QUICK_LOOKUP_ROWS_MAX)
 }
 
 /// Size of a channel's messages. Unit: bytes.
-pub fn bytes(db: &DataDb, reference: &pb::ChannelRef) -> Result<u64, Refusal> {
-    let (bucket, Some(row)) = channel(db, reference)? else { return Ok(0) };
-    let (log, end) = (Log { db, bucket, row }, row.last_seq + 1);
-    if end.saturating_sub(row.first_seq) > EXTENT_ROWS {
-        return Ok(log.bytes(row.first_seq, end));
+pub fn channel_bytes(db: &DataDb, channel_ref: &pb::ChannelRef) -> Result<u64, Refusal> {
+    let (bucket, Some(row)) = read_channel(db, channel_ref)? else { return Ok(0) };
+    let (log, end) = (MessageLog { db, bucket, row }, row.last_seq + 1);
+    if end.saturating_sub(row.first_seq) > EXACT_SIZE_ROWS_MAX {
+        return Ok(log.estimate_bytes(row.first_seq, end));
     }
-    let mut bytes = 0;
-    log.visit(0, Direction::Forward, |_, row| {
-        bytes += row.len() as u64;
+    let mut total = 0;
+    log.scan(0, Direction::Forward, |_, row| {
+        total += row.len() as u64;
         true
     })?;
-    Ok(bytes)
+    Ok(total)
 }
 
-fn look(db: &DataDb, request: &pb::FindRequest, rows: usize) -> Result<Option<pb::FindReply>, Refusal> {
-    let reference = request.channel.as_ref().ok_or_else(|| Refusal::rejected("request has no channel"))?;
+fn find_with_limit(db: &DataDb, request: &pb::FindRequest, scan_limit: usize) -> Result<Option<pb::FindReply>, Refusal> {
+    let channel_ref = request.channel.as_ref().ok_or_else(|| Refusal::rejected("request has no channel"))?;
     let pb::FindRequest { seqs, message_ids, client_msg_nos, ranges, .. } = request;
-    let asked = len_u32(seqs.len() + message_ids.len() + client_msg_nos.len() + ranges.len());
-    if asked == 0 || asked > ROWS_MAX {
+    let key_count = len_u32(seqs.len() + message_ids.len() + client_msg_nos.len() + ranges.len());
+    if key_count == 0 || key_count > ROWS_MAX {
         return Err(Refusal::rejected("request names no message or too many"));
     }
-    let (bucket, Some(row)) = channel(db, reference)? else { return Ok(Some(pb::FindReply { done: asked, ..pb::FindReply::default() })) };
-    let (log, mut answer) = (Log { db, bucket, row }, Answer::default());
+    let (bucket, Some(row)) = read_channel(db, channel_ref)? else {
+        return Ok(Some(pb::FindReply { done: key_count, ..pb::FindReply::default() }));
+    };
+    let (log, mut builder) = (MessageLog { db, bucket, row }, ReplyBuilder::default());
     if !ranges.is_empty() {
-        let found = log.in_ranges(ranges.iter().map(|range| range.first..=range.last).collect(), COMPARED_MAX)?;
+        let found = log.find_in_ranges(ranges.iter().map(|range| range.first..=range.last).collect(), LOOKUP_ROWS_MAX)?;
         let ids = found.into_iter().map(|(id, _)| id).collect();
-        return Ok(Some(pb::FindReply { ids, done: asked, ..pb::FindReply::default() }));
+        return Ok(Some(pb::FindReply { ids, done: key_count, ..pb::FindReply::default() }));
     }
-    let mut is_full = answer.add(&log, seqs.iter().map(|seq| Some(u64::from(*seq))))?;
+    let mut is_full = builder.add(&log, seqs.iter().map(|seq| Some(u64::from(*seq))))?;
     if !is_full && !message_ids.is_empty() {
-        let looked = log.by_ids(message_ids, rows)?;
-        if rows < COMPARED_MAX && (looked.is_cut || looked.names < message_ids.len()) {
+        let lookup = log.find_by_ids(message_ids, scan_limit)?;
+        if scan_limit < LOOKUP_ROWS_MAX && (lookup.is_truncated || lookup.keys_searched < message_ids.len()) {
             return Ok(None);
         }
-        is_full = answer.add(&log, message_ids.iter().take(looked.names).map(|id| looked.found.get(id).copied()))?;
-        is_full |= looked.names < message_ids.len();
+        is_full = builder.add(&log, message_ids.iter().take(lookup.keys_searched).map(|id| lookup.found.get(id).copied()))?;
+        is_full |= lookup.keys_searched < message_ids.len();
     }
     if !is_full && !client_msg_nos.is_empty() {
-        let looked = by_numbers(&log, reference, client_msg_nos, rows)?;
-        if rows < COMPARED_MAX && looked.is_cut {
+        let lookup = find_by_client_msg_nos(&log, channel_ref, client_msg_nos, scan_limit)?;
+        if scan_limit < LOOKUP_ROWS_MAX && lookup.is_truncated {
             return Ok(None);
         }
-        answer.add(&log, client_msg_nos.iter().map(|number| looked.found.get(number.as_str()).copied()))?;
+        builder.add(&log, client_msg_nos.iter().map(|client_msg_no| lookup.found.get(client_msg_no.as_str()).copied()))?;
     }
-    Ok(Some(answer.reply()))
+    Ok(Some(builder.build()))
 }
 
-/// Messages of an answer, up to its maximum size.
+/// Messages of a response, up to its maximum size.
 #[derive(Default)]
-struct Answer {
+struct ReplyBuilder {
     records: BytesMut,
     count: u32,
-    done: u32,
+    keys_done: u32,
 }
 
-impl Answer {
-    /// Adds the messages with these sequence numbers. `None` in `seqs` stands for a message that was not found. Returns true if the answer is full.
-    fn add(&mut self, log: &Log<'_>, seqs: impl Iterator<Item = Option<u64>>) -> Result<bool, Refusal> {
+impl ReplyBuilder {
+    /// Adds the messages with these sequence numbers. `None` in `seqs` stands for a message that was not found. Returns true if the response is full.
+    fn add(&mut self, log: &MessageLog<'_>, seqs: impl Iterator<Item = Option<u64>>) -> Result<bool, Refusal> {
         for seq in seqs {
             if let Some((seq, row)) = seq.map(|seq| log.get(seq)).transpose()?.flatten() {
-                Stored::encode_from_row(&mut self.records, seq, &row);
+                StoredMessage::encode_from_row(&mut self.records, seq, &row);
                 self.count += 1;
             }
-            self.done += 1;
-            if self.records.len() > ANSWER_BYTES_MAX {
+            self.keys_done += 1;
+            if self.records.len() > RESPONSE_BYTES_MAX {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    fn reply(self) -> pb::FindReply {
-        pb::FindReply { count: self.count, records: self.records.freeze(), done: self.done, ids: Vec::new() }
+    fn build(self) -> pb::FindReply {
+        pb::FindReply { count: self.count, records: self.records.freeze(), done: self.keys_done, ids: Vec::new() }
     }
 }

@@ -7,189 +7,189 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use wk_link::record::Stored;
+use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
 use wk_store::{Cf, DataDb, Direction, StoreError, keys};
 use wk_types::Bucket;
 
-use super::log::{Log, Row, decode, id_second};
-use super::numbers::by_numbers;
-use crate::channel::read::{channel, place as row_place};
-use crate::channel::rows::{ChanRow, seq_u32};
+use super::message_log::{MessageLog, SeqRow, decode_message, id_time_s};
+use super::msg_no_lookup::find_by_client_msg_nos;
+use crate::channel::read::{read_channel, row_key as channel_row_key};
+use crate::channel::rows::{ChannelRow, seq_u32};
 use crate::error::Refusal;
-use crate::limits::{ANSWER_BYTES_MAX, COMPARED_MAX, SEARCH_LIMIT_MAX, SEARCH_ROWS_MAX, SEARCH_TIME};
+use crate::limits::{LOOKUP_ROWS_MAX, RESPONSE_BYTES_MAX, SEARCH_LIMIT_MAX, SEARCH_ROWS_MAX, SEARCH_TIMEOUT};
 
 /// Initial and maximum number of messages in one read from a log.
-const READ_ROWS: (usize, usize) = (4, 256);
+const READ_AHEAD_ROWS: (usize, usize) = (4, 256);
 
 /// Position of a message in the sort order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct At {
-    second: i64,
+struct SortKey {
+    time_s: i64,
     /// Bucket and number of the channel.
     channel: (u16, u64),
     seq: u64,
 }
 
 /// Log that takes part in a search.
-struct Source<'a> {
-    log: Log<'a>,
+struct MergeSource<'a> {
+    log: MessageLog<'a>,
     channel: pb::ChannelRef,
     /// Sequence number of the next message.
-    next: u64,
+    next_seq: u64,
     /// Messages that were read ahead, the next one first.
-    ahead: VecDeque<Row>,
+    buffer: VecDeque<SeqRow>,
     /// Number of messages to read at once.
-    read: usize,
+    read_ahead_rows: usize,
 }
 
 /// Runs a search.
 ///
 /// # Errors
-/// [`Refusal`], also when there are too many channels to read in [`SEARCH_TIME`].
-pub fn search(db: &DataDb, request: &pb::SearchRequest) -> Result<pb::SearchReply, Refusal> {
+/// [`Refusal`], also when there are too many channels to read in [`SEARCH_TIMEOUT`].
+pub fn search_messages(db: &DataDb, request: &pb::SearchRequest) -> Result<pb::SearchReply, Refusal> {
     if request.limit == 0 || request.limit > SEARCH_LIMIT_MAX {
         return Err(Refusal::rejected("limit is out of range"));
     }
-    let within = Duration::from_millis(request.within_ms.into());
-    let within = if within.is_zero() { SEARCH_TIME } else { within.min(SEARCH_TIME) };
-    let search = Search { db, request, until: Instant::now() + within };
+    let timeout = Duration::from_millis(request.within_ms.into());
+    let timeout = if timeout.is_zero() { SEARCH_TIMEOUT } else { timeout.min(SEARCH_TIMEOUT) };
+    let search = Search { db, request, deadline: Instant::now() + timeout };
     if request.message_id != 0 || request.ids.is_some() {
         return search.by_id();
     }
-    let named = !request.client_msg_no.is_empty() && (request.channel.is_some() || !request.from_uid.is_empty());
-    if named { search.by_number() } else { search.walk() }
+    let can_use_index = !request.client_msg_no.is_empty() && (request.channel.is_some() || !request.from_uid.is_empty());
+    if can_use_index { search.by_client_msg_no() } else { search.merge_logs() }
 }
 
 struct Search<'a> {
     db: &'a DataDb,
     request: &'a pb::SearchRequest,
-    until: Instant,
+    deadline: Instant,
 }
 
 impl<'a> Search<'a> {
-    /// Passes every log that may have results to `each`.
-    fn logs(&self, mut each: impl FnMut(Log<'a>, pb::ChannelRef) -> Result<(), Refusal>) -> Result<(), Refusal> {
-        let left = self.logs_behind(None, |log, channel| each(log, channel).map(|()| true))?;
-        left.map_or(Ok(()), |_| Err(Refusal::too_large("there are too many channels to search through all of them: name one")))
+    /// Passes every log that may have results to `on_log`.
+    fn for_each_log(&self, mut on_log: impl FnMut(MessageLog<'a>, pb::ChannelRef) -> Result<(), Refusal>) -> Result<(), Refusal> {
+        let resume_after = self.for_each_log_after(None, |log, channel| on_log(log, channel).map(|()| true))?;
+        resume_after.map_or(Ok(()), |_| Err(Refusal::too_large("there are too many channels to search through all of them: name one")))
     }
 
-    /// Passes logs to `each` while it returns true. Begins after the channel `after`, unless the request names a channel. If the time limit is
+    /// Passes logs to `on_log` while it returns true. Begins after the channel `after`, unless the request names a channel. If the time limit is
     /// reached, returns the last channel that was searched.
-    fn logs_behind(
+    fn for_each_log_after(
         &self,
         after: Option<&pb::ChannelRef>,
-        mut each: impl FnMut(Log<'a>, pb::ChannelRef) -> Result<bool, Refusal>,
+        mut on_log: impl FnMut(MessageLog<'a>, pb::ChannelRef) -> Result<bool, Refusal>,
     ) -> Result<Option<pb::ChannelRef>, Refusal> {
         let db = self.db;
-        if let Some(reference) = &self.request.channel {
-            let (bucket, row) = channel(db, reference)?;
-            return row.map_or(Ok(true), |row| each(Log { db, bucket, row }, reference.clone())).map(|_| None);
+        if let Some(channel_ref) = &self.request.channel {
+            let (bucket, row) = read_channel(db, channel_ref)?;
+            return row.map_or(Ok(true), |row| on_log(MessageLog { db, bucket, row }, channel_ref.clone())).map(|_| None);
         }
-        let from = after.map(row_place).transpose()?.map_or_else(Vec::new, |(_, key)| [&key[..], &[0]].concat());
-        let mut looked = None;
-        let mut left = None;
-        let mut fault = Ok(());
-        db.visit(Cf::Chan, &from, &[u8::MAX; 3], Direction::Forward, |key, value| {
+        let from = after.map(channel_row_key).transpose()?.map_or_else(Vec::new, |(_, key)| [&key[..], &[0]].concat());
+        let mut last_searched = None;
+        let mut resume_after = None;
+        let mut result = Ok(());
+        db.scan(Cf::Chan, &from, &[u8::MAX; 3], Direction::Forward, |key, value| {
             // At least one channel is searched, so that the next request makes progress.
-            if looked.is_some() && Instant::now() > self.until {
-                left = looked.take();
+            if last_searched.is_some() && Instant::now() > self.deadline {
+                resume_after = last_searched.take();
                 return false;
             }
-            let more = log_of(key, value).map_err(Refusal::from).and_then(|(bucket, row, channel)| {
-                looked = Some(channel.clone());
-                each(Log { db, bucket, row }, channel)
+            let should_continue = decode_channel(key, value).map_err(Refusal::from).and_then(|(bucket, row, channel)| {
+                last_searched = Some(channel.clone());
+                on_log(MessageLog { db, bucket, row }, channel)
             });
-            more.unwrap_or_else(|refusal| {
-                fault = Err(refusal);
+            should_continue.unwrap_or_else(|refusal| {
+                result = Err(refusal);
                 false
             })
         })?;
-        fault.map(|()| left)
+        result.map(|()| resume_after)
     }
 
     /// Finds messages by id, in one channel, or in all channels within the time limit.
     fn by_id(&self) -> Result<pb::SearchReply, Refusal> {
-        let reply = self.by_id_assuming(true)?;
+        let reply = self.by_id_once(true)?;
         if self.request.channel.is_some() || !reply.messages.is_empty() || reply.next.is_some() {
             return Ok(reply);
         }
         // This search is much slower. It gets only the remaining time, so that an unknown id does not make the caller read all messages.
-        Ok(pb::SearchReply { next: None, ..self.by_id_assuming(false)? })
+        Ok(pb::SearchReply { next: None, ..self.by_id_once(false)? })
     }
 
-    /// Searches once. `equal_clocks`: a search in all channels assumes that the clocks of all nodes agreed.
-    fn by_id_assuming(&self, equal_clocks: bool) -> Result<pb::SearchReply, Refusal> {
-        let asked = self.request.ids.unwrap_or(pb::IdRange { first: self.request.message_id, last: self.request.message_id });
-        let (one, limit) = (asked.first == asked.last, usize::try_from(self.request.limit).unwrap_or(usize::MAX));
+    /// Searches once. `assume_synced_clocks`: a search in all channels assumes that the clocks of all nodes agreed.
+    fn by_id_once(&self, assume_synced_clocks: bool) -> Result<pb::SearchReply, Refusal> {
+        let id_range = self.request.ids.unwrap_or(pb::IdRange { first: self.request.message_id, last: self.request.message_id });
+        let (is_single_id, limit) = (id_range.first == id_range.last, usize::try_from(self.request.limit).unwrap_or(usize::MAX));
         let (mut found, mut bytes) = (BTreeMap::new(), 0);
-        let after = self.request.from.as_ref().and_then(|place| place.channel.as_ref());
-        let left = self.logs_behind(after, |log, channel| {
-            let range = asked.first..=asked.last;
-            let places = match self.request.channel {
-                Some(_) if one => log.by_ids(&[asked.first], COMPARED_MAX)?.found.into_iter().collect(),
-                None if equal_clocks => log.in_range_quickly(range, COMPARED_MAX)?,
-                _ => log.in_ranges(vec![range], COMPARED_MAX)?,
+        let after = self.request.from.as_ref().and_then(|cursor| cursor.channel.as_ref());
+        let resume_after = self.for_each_log_after(after, |log, channel| {
+            let range = id_range.first..=id_range.last;
+            let hits = match self.request.channel {
+                Some(_) if is_single_id => log.find_by_ids(&[id_range.first], LOOKUP_ROWS_MAX)?.found.into_iter().collect(),
+                None if assume_synced_clocks => log.find_in_range_quickly(range, LOOKUP_ROWS_MAX)?,
+                _ => log.find_in_ranges(vec![range], LOOKUP_ROWS_MAX)?,
             };
-            for (_, seq) in places {
-                if let Some(row) = log.get(seq)?.filter(|(_, row)| self.fits(row)) {
+            for (_, seq) in hits {
+                if let Some(row) = log.get(seq)?.filter(|(_, row)| self.matches_filter(row)) {
                     bytes += row.1.len();
-                    found.insert(at(&log, &row)?, (channel.clone(), row));
+                    found.insert(sort_key(&log, &row)?, (channel.clone(), row));
                 }
             }
-            Ok(found.is_empty() || !one && found.len() < limit && bytes < ANSWER_BYTES_MAX)
+            Ok(found.is_empty() || !is_single_id && found.len() < limit && bytes < RESPONSE_BYTES_MAX)
         })?;
-        let messages = found.into_values().rev().take(limit).map(|(channel, row)| record(channel, &row)).collect();
-        Ok(pb::SearchReply { messages, next: left.map(|channel| pb::Place { channel: Some(channel), ..pb::Place::default() }) })
+        let messages = found.into_values().rev().take(limit).map(|(channel, row)| to_found(channel, &row)).collect();
+        Ok(pb::SearchReply { messages, next: resume_after.map(|channel| pb::Place { channel: Some(channel), ..pb::Place::default() }) })
     }
 
     /// Finds messages by client number, at most one in each log.
-    fn by_number(&self) -> Result<pb::SearchReply, Refusal> {
+    fn by_client_msg_no(&self) -> Result<pb::SearchReply, Refusal> {
         let (mut found, mut bytes) = (BTreeMap::new(), 0);
-        self.logs(|log, channel| {
+        self.for_each_log(|log, channel| {
             let request = self.request;
             let row = if request.from_uid.is_empty() {
-                let looked = by_numbers(&log, &channel, std::slice::from_ref(&request.client_msg_no), COMPARED_MAX)?;
-                looked.found.into_values().next().map(|seq| log.get(seq)).transpose()?.flatten()
+                let lookup = find_by_client_msg_nos(&log, &channel, std::slice::from_ref(&request.client_msg_no), LOOKUP_ROWS_MAX)?;
+                lookup.found.into_values().next().map(|seq| log.get(seq)).transpose()?.flatten()
             } else {
-                log.by_number(&request.from_uid, &request.client_msg_no)?
+                log.find_by_client_msg_no(&request.from_uid, &request.client_msg_no)?
             };
-            if let Some(row) = row.filter(|(_, row)| self.fits(row)) {
+            if let Some(row) = row.filter(|(_, row)| self.matches_filter(row)) {
                 bytes += row.1.len();
-                if bytes > ANSWER_BYTES_MAX && !found.is_empty() {
+                if bytes > RESPONSE_BYTES_MAX && !found.is_empty() {
                     return Err(Refusal::too_large("the results do not fit in one answer: name a channel"));
                 }
-                found.insert(at(&log, &row)?, (channel, row));
+                found.insert(sort_key(&log, &row)?, (channel, row));
             }
             Ok(())
         })?;
         let limit = usize::try_from(self.request.limit).unwrap_or(usize::MAX);
-        let messages = found.into_values().rev().take(limit).map(|(channel, row)| record(channel, &row)).collect();
+        let messages = found.into_values().rev().take(limit).map(|(channel, row)| to_found(channel, &row)).collect();
         Ok(pb::SearchReply { messages, next: None })
     }
 
     /// Reads the messages in their sort order.
-    fn walk(&self) -> Result<pb::SearchReply, Refusal> {
-        let (newer, (mut sources, is_cut)) = (self.request.newer, self.sources()?);
+    fn merge_logs(&self) -> Result<pb::SearchReply, Refusal> {
+        let (newer, (mut sources, is_truncated)) = (self.request.newer, self.open_sources()?);
         let mut reply = pb::SearchReply::default();
-        let mut looked = 0;
+        let mut scanned = 0;
         let mut bytes = 0;
         while let Some((_, mut source)) = if newer { sources.pop_first() } else { sources.pop_last() } {
-            let Some(row) = source.take(newer)? else { continue };
-            (looked, reply.next) = (looked + 1, Some(place(&source.channel, &row)));
-            if self.fits(&row.1) {
+            let Some(row) = source.pop(newer)? else { continue };
+            (scanned, reply.next) = (scanned + 1, Some(to_cursor(&source.channel, &row)));
+            if self.matches_filter(&row.1) {
                 bytes += row.1.len();
-                reply.messages.push(record(source.channel.clone(), &row));
+                reply.messages.push(to_found(source.channel.clone(), &row));
             }
-            if let Some(row) = source.ahead.front() {
-                sources.insert(at(&source.log, row)?, source);
+            if let Some(row) = source.buffer.front() {
+                sources.insert(sort_key(&source.log, row)?, source);
             }
-            let full = reply.messages.len() >= usize::try_from(self.request.limit).unwrap_or(usize::MAX) || bytes > ANSWER_BYTES_MAX;
-            if full || looked == SEARCH_ROWS_MAX || Instant::now() > self.until {
+            let full = reply.messages.len() >= usize::try_from(self.request.limit).unwrap_or(usize::MAX) || bytes > RESPONSE_BYTES_MAX;
+            if full || scanned == SEARCH_ROWS_MAX || Instant::now() > self.deadline {
                 break;
             }
         }
-        if sources.is_empty() && !is_cut {
+        if sources.is_empty() && !is_truncated {
             reply.next = None;
         }
         if newer {
@@ -199,97 +199,100 @@ impl<'a> Search<'a> {
     }
 
     /// Returns the logs sorted by their next message, and whether some were left out because of the limit.
-    fn sources(&self) -> Result<(BTreeMap<At, Source<'a>>, bool), Refusal> {
-        let from = self.from()?;
+    fn open_sources(&self) -> Result<(BTreeMap<SortKey, MergeSource<'a>>, bool), Refusal> {
+        let from = self.start_key()?;
         let newer = self.request.newer;
         let mut sources = BTreeMap::new();
-        let mut is_cut = false;
+        let mut is_truncated = false;
         let request = self.request;
-        let takes_all = request.from_uid.is_empty() && request.client_msg_no.is_empty() && request.payload.is_empty();
+        let is_unfiltered = request.from_uid.is_empty() && request.client_msg_no.is_empty() && request.payload.is_empty();
         // Without a filter every log yields at least one result, so at most `limit` logs are needed.
-        let most = if takes_all { usize::try_from(request.limit).unwrap_or(usize::MAX) } else { SEARCH_ROWS_MAX };
-        self.logs(|log, channel| {
-            let Some(first) = begin(&log, from, newer)? else { return Ok(()) };
-            if sources.len() == most {
-                is_cut = true;
+        let sources_max = if is_unfiltered { usize::try_from(request.limit).unwrap_or(usize::MAX) } else { SEARCH_ROWS_MAX };
+        self.for_each_log(|log, channel| {
+            let Some(first) = first_key_after(&log, from, newer)? else { return Ok(()) };
+            if sources.len() == sources_max {
+                is_truncated = true;
                 let farthest = if newer { sources.last_key_value() } else { sources.first_key_value() };
                 if farthest.is_some_and(|(farthest, _)| if newer { first > *farthest } else { first < *farthest }) {
                     return Ok(());
                 }
                 drop(if newer { sources.pop_last() } else { sources.pop_first() });
             }
-            sources.insert(first, Source { log, channel, next: first.seq, ahead: VecDeque::new(), read: READ_ROWS.0 });
+            sources.insert(
+                first,
+                MergeSource { log, channel, next_seq: first.seq, buffer: VecDeque::new(), read_ahead_rows: READ_AHEAD_ROWS.0 },
+            );
             Ok(())
         })?;
-        Ok((sources, is_cut))
+        Ok((sources, is_truncated))
     }
 
     /// Position after which the search begins. `None`: it begins with the newest message.
-    fn from(&self) -> Result<Option<At>, Refusal> {
-        let Some(place) = &self.request.from else { return Ok(None) };
-        let look = |log: Log<'_>| {
-            let row = log.get(u64::from(place.seq))?;
-            let row = row.filter(|(_, row)| decode(row).is_ok_and(|(_, message)| message.message_id == place.message_id));
-            row.map(|row| at(&log, &row)).transpose()
+    fn start_key(&self) -> Result<Option<SortKey>, Refusal> {
+        let Some(cursor) = &self.request.from else { return Ok(None) };
+        let find_key = |log: MessageLog<'_>| {
+            let row = log.get(u64::from(cursor.seq))?;
+            let row = row.filter(|(_, row)| decode_message(row).is_ok_and(|(_, message)| message.message_id == cursor.message_id));
+            row.map(|row| sort_key(&log, &row)).transpose()
         };
         let mut found = None;
-        match &place.channel {
-            Some(reference) => {
-                if let (bucket, Some(row)) = channel(self.db, reference)? {
-                    found = look(Log { db: self.db, bucket, row })?;
+        match &cursor.channel {
+            Some(channel_ref) => {
+                if let (bucket, Some(row)) = read_channel(self.db, channel_ref)? {
+                    found = find_key(MessageLog { db: self.db, bucket, row })?;
                 }
             }
             None => {
-                self.logs_behind(None, |log, _| {
-                    found = if log.may_have(place.message_id) { look(log)? } else { None };
+                self.for_each_log_after(None, |log, _| {
+                    found = if log.may_contain(cursor.message_id) { find_key(log)? } else { None };
                     Ok(found.is_none())
                 })?;
             }
         }
         // The message may have been removed. Then the time in its id is used.
-        Ok(Some(found.unwrap_or(At { second: id_second(place.message_id), channel: (u16::MAX, 0), seq: 0 })))
+        Ok(Some(found.unwrap_or(SortKey { time_s: id_time_s(cursor.message_id), channel: (u16::MAX, 0), seq: 0 })))
     }
 
-    fn fits(&self, row: &[u8]) -> bool {
+    fn matches_filter(&self, row: &[u8]) -> bool {
         let request = self.request;
-        let same = |wanted: &str, has: &str| wanted.is_empty() || wanted == has;
-        decode(row).is_ok_and(|(_, message)| {
-            same(&request.from_uid, message.from_uid)
-                && same(&request.client_msg_no, message.client_msg_no)
-                && (request.payload.is_empty() || message.payload.windows(request.payload.len()).any(|part| part == request.payload))
+        let matches = |filter: &str, value: &str| filter.is_empty() || filter == value;
+        decode_message(row).is_ok_and(|(_, message)| {
+            matches(&request.from_uid, message.from_uid)
+                && matches(&request.client_msg_no, message.client_msg_no)
+                && (request.payload.is_empty() || message.payload.windows(request.payload.len()).any(|window| window == request.payload))
         })
     }
 }
 
-impl Source<'_> {
-    /// Returns the next message. Afterwards `ahead` has the one that follows it, if any.
-    fn take(&mut self, newer: bool) -> Result<Option<Row>, StoreError> {
-        if self.ahead.len() < 2 {
+impl MergeSource<'_> {
+    /// Returns the next message. Afterwards `buffer` has the one that follows it, if any.
+    fn pop(&mut self, newer: bool) -> Result<Option<SeqRow>, StoreError> {
+        if self.buffer.len() < 2 {
             let direction = if newer { Direction::Forward } else { Direction::Backward };
-            self.ahead.clear();
-            let ahead = &mut self.ahead;
-            let rows = self.read;
+            self.buffer.clear();
+            let buffer = &mut self.buffer;
+            let rows = self.read_ahead_rows;
             let mut bytes = 0;
-            self.log.visit(self.next, direction, |seq, row| {
+            self.log.scan(self.next_seq, direction, |seq, row| {
                 bytes += row.len();
-                ahead.push_back((seq, Bytes::copy_from_slice(row)));
-                ahead.len() < 2 || ahead.len() < rows && bytes < ANSWER_BYTES_MAX
+                buffer.push_back((seq, Bytes::copy_from_slice(row)));
+                buffer.len() < 2 || buffer.len() < rows && bytes < RESPONSE_BYTES_MAX
             })?;
-            self.read = (self.read * 2).min(READ_ROWS.1);
+            self.read_ahead_rows = (self.read_ahead_rows * 2).min(READ_AHEAD_ROWS.1);
         }
-        let row = self.ahead.pop_front();
-        self.next = self.ahead.front().map_or(self.next, |(seq, _)| *seq);
+        let row = self.buffer.pop_front();
+        self.next_seq = self.buffer.front().map_or(self.next_seq, |(seq, _)| *seq);
         Ok(row)
     }
 }
 
 /// Position of the first message of a log after `from`.
-fn begin(log: &Log<'_>, from: Option<At>, newer: bool) -> Result<Option<At>, StoreError> {
-    let (own, row) = ((log.bucket.index(), log.row.number), &log.row);
+fn first_key_after(log: &MessageLog<'_>, from: Option<SortKey>, newer: bool) -> Result<Option<SortKey>, StoreError> {
+    let (channel_key, row) = ((log.bucket.index(), log.row.channel_number), &log.row);
     let seq = match from {
         None if newer => return Ok(None),
         None => row.last_seq,
-        Some(from) if from.channel == own => {
+        Some(from) if from.channel == channel_key => {
             if newer {
                 from.seq + 1
             } else {
@@ -298,39 +301,39 @@ fn begin(log: &Log<'_>, from: Option<At>, newer: bool) -> Result<Option<At>, Sto
         }
         // If the times are equal, the order of the channels decides: messages of channels after the channel of `from` count as newer.
         Some(from) => {
-            let second = if own > from.channel { from.second } else { from.second + 1 };
-            if newer { log.since(second)? } else { log.until(second)?.saturating_sub(1) }
+            let time_s = if channel_key > from.channel { from.time_s } else { from.time_s + 1 };
+            if newer { log.first_seq_since(time_s)? } else { log.end_seq_before(time_s)?.saturating_sub(1) }
         }
     };
     if seq < row.first_seq || seq > row.last_seq {
         return Ok(None);
     }
-    if seq == row.last_seq && row.gone_seq < seq_u32(seq) {
-        return Ok(Some(At { second: row.last_ms.div_euclid(1000), channel: own, seq }));
+    if seq == row.last_seq && row.last_tombstone_seq < seq_u32(seq) {
+        return Ok(Some(SortKey { time_s: row.last_time_ms.div_euclid(1000), channel: channel_key, seq }));
     }
     let direction = if newer { Direction::Forward } else { Direction::Backward };
-    log.nearest(seq, direction)?.map(|row| at(log, &row)).transpose()
+    log.nearest(seq, direction)?.map(|row| sort_key(log, &row)).transpose()
 }
 
-fn at(log: &Log<'_>, (seq, row): &Row) -> Result<At, StoreError> {
-    Ok(At { second: decode(row)?.0, channel: (log.bucket.index(), log.row.number), seq: *seq })
+fn sort_key(log: &MessageLog<'_>, (seq, row): &SeqRow) -> Result<SortKey, StoreError> {
+    Ok(SortKey { time_s: decode_message(row)?.0, channel: (log.bucket.index(), log.row.channel_number), seq: *seq })
 }
 
-fn place(channel: &pb::ChannelRef, (seq, row): &Row) -> pb::Place {
-    let message_id = decode(row).map_or(0, |(_, message)| message.message_id);
+fn to_cursor(channel: &pb::ChannelRef, (seq, row): &SeqRow) -> pb::Place {
+    let message_id = decode_message(row).map_or(0, |(_, message)| message.message_id);
     pb::Place { message_id, seq: seq_u32(*seq), channel: Some(channel.clone()) }
 }
 
-fn record(channel: pb::ChannelRef, (seq, row): &Row) -> pb::Found {
+fn to_found(channel: pb::ChannelRef, (seq, row): &SeqRow) -> pb::Found {
     let mut record = BytesMut::with_capacity(12 + row.len());
-    Stored::encode_from_row(&mut record, *seq, row);
+    StoredMessage::encode_from_row(&mut record, *seq, row);
     pb::Found { channel: Some(channel), record: record.freeze() }
 }
 
 /// Bucket, row and name of a channel.
-pub(crate) fn log_of(key: &[u8], value: &[u8]) -> Result<(Bucket, ChanRow, pb::ChannelRef), StoreError> {
-    let shape = || StoreError::Shape { what: "key of a channel" };
-    let (bucket, kind, id) = keys::chan_decode(key).ok_or_else(shape)?;
-    let id = std::str::from_utf8(id).map_err(|_| shape())?.to_owned();
-    Ok((bucket, ChanRow::decode(value)?, pb::ChannelRef { id, r#type: u32::from(kind) }))
+pub(crate) fn decode_channel(key: &[u8], value: &[u8]) -> Result<(Bucket, ChannelRow, pb::ChannelRef), StoreError> {
+    let malformed = || StoreError::Malformed { what: "key of a channel" };
+    let (bucket, channel_type, id) = keys::chan_decode(key).ok_or_else(malformed)?;
+    let id = std::str::from_utf8(id).map_err(|_| malformed())?.to_owned();
+    Ok((bucket, ChannelRow::decode(value)?, pb::ChannelRef { id, r#type: u32::from(channel_type) }))
 }

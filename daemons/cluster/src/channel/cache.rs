@@ -2,22 +2,22 @@
 
 use hashbrown::HashMap;
 
-use super::rows::ChanRow;
+use super::rows::ChannelRow;
 
 /// Bounded map from `chan` key to row, with two generations. When the young generation is full, it replaces the old one, which is dropped. So the
 /// `capacity` most recently used rows always stay cached.
 ///
-/// INVARIANT: nothing is dropped between [`ChanCache::put`] and the next [`ChanCache::trim`], so rows of a batch that is not written yet are always
+/// INVARIANT: nothing is dropped between [`ChannelCache::put`] and the next [`ChannelCache::trim`], so rows of a batch that is not written yet are always
 /// found here.
 #[derive(Debug)]
-pub struct ChanCache {
-    young: HashMap<Box<[u8]>, ChanRow>,
-    old: HashMap<Box<[u8]>, ChanRow>,
+pub struct ChannelCache {
+    young: HashMap<Box<[u8]>, ChannelRow>,
+    old: HashMap<Box<[u8]>, ChannelRow>,
     /// Maximum number of rows in a generation.
     capacity: usize,
 }
 
-impl ChanCache {
+impl ChannelCache {
     /// Creates a cache that keeps the `capacity` most recently used rows, plus up to `capacity` older rows.
     pub fn new(capacity: usize) -> Self {
         Self { young: HashMap::new(), old: HashMap::new(), capacity: capacity.max(1) }
@@ -25,7 +25,7 @@ impl ChanCache {
 
     /// Cached row of a key.
     #[must_use]
-    pub fn get(&mut self, key: &[u8]) -> Option<ChanRow> {
+    pub fn get(&mut self, key: &[u8]) -> Option<ChannelRow> {
         if let Some(row) = self.young.get(key) {
             return Some(*row);
         }
@@ -35,9 +35,9 @@ impl ChanCache {
     }
 
     /// Sets the newest row of a key.
-    pub fn put(&mut self, key: &[u8], row: ChanRow) {
+    pub fn put(&mut self, key: &[u8], row: ChannelRow) {
         match self.young.get_mut(key) {
-            Some(bucket) => *bucket = row,
+            Some(cached) => *cached = row,
             None => {
                 self.young.insert(key.into(), row);
             }
@@ -71,12 +71,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keeps_what_is_used_and_stays_bounded() {
-        let mut cache = ChanCache::new(4);
+    fn keeps_hot_rows_and_stays_bounded() {
+        let mut cache = ChannelCache::new(4);
         for n in 0..100_u64 {
-            cache.put(&n.to_be_bytes(), ChanRow { number: n, ..ChanRow::default() });
-            assert_eq!(cache.get(&n.to_be_bytes()).map(|r| r.number), Some(n));
-            cache.put(b"hot", ChanRow::default());
+            cache.put(&n.to_be_bytes(), ChannelRow { channel_number: n, ..ChannelRow::default() });
+            assert_eq!(cache.get(&n.to_be_bytes()).map(|r| r.channel_number), Some(n));
+            cache.put(b"hot", ChannelRow::default());
             assert!(cache.get(b"hot").is_some());
             cache.trim();
             assert!(cache.len() <= 8, "{}", cache.len());
@@ -85,12 +85,12 @@ mod tests {
     }
 
     #[test]
-    fn channels_that_are_written_to_in_turn_stay() {
-        let mut cache = ChanCache::new(100);
+    fn round_robin_within_capacity_always_hits() {
+        let mut cache = ChannelCache::new(100);
         for round in 0..5 {
             for n in 0..100_u64 {
                 assert_eq!(cache.get(&n.to_be_bytes()).is_some(), round > 0, "channel {n} in round {round}");
-                cache.put(&n.to_be_bytes(), ChanRow { number: n, ..ChanRow::default() });
+                cache.put(&n.to_be_bytes(), ChannelRow { channel_number: n, ..ChannelRow::default() });
                 cache.trim();
             }
         }

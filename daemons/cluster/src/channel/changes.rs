@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use bytes::{BufMut as _, BytesMut};
-use wk_link::body;
 use wk_link::codec::{Body, Reader};
+use wk_link::impl_body;
 use wk_proto::cluster::v1::MessageChange;
 use wk_store::StoreError;
 
@@ -19,18 +19,18 @@ pub struct ChangeRow<'a> {
     /// Unit: s since 1970.
     pub time_s: i64,
     /// Channel type.
-    pub kind: u8,
+    pub channel_type: u8,
     /// Internal channel id.
-    pub id: &'a str,
+    pub channel_id: &'a str,
     /// Channel number.
-    pub number: u64,
+    pub channel_number: u64,
     /// Sequence number of the changed message. 0 for a deletion.
     pub seq: u64,
-    /// The deleted messages without their payloads, as frames of `wk_link::record::Stored`.
-    pub deleted: &'a [u8],
+    /// The deleted messages without their payloads, as frames of `wk_link::record::StoredMessage`.
+    pub deleted_records: &'a [u8],
 }
 
-body!(ChangeRow<'a>: change, time_s, kind, id, number, seq, ..deleted);
+impl_body!(ChangeRow<'a>: change, time_s, channel_type, channel_id, channel_number, seq, ..deleted_records);
 
 impl<'a> ChangeRow<'a> {
     /// Encodes the row.
@@ -44,7 +44,7 @@ impl<'a> ChangeRow<'a> {
     /// Decodes a `jrnl` row. `None`: it is a row with new messages.
     pub fn decode(value: &'a [u8]) -> Result<Option<Self>, StoreError> {
         let Some(fields) = value.strip_prefix(&[VERSION]) else { return Ok(None) };
-        Body::read(&mut Reader::new(fields), "change").map(Some).map_err(|_| StoreError::Shape { what: "journal row of a change" })
+        Body::read(&mut Reader::new(fields), "change").map(Some).map_err(|_| StoreError::Malformed { what: "journal row of a change" })
     }
 }
 
@@ -71,7 +71,15 @@ mod tests {
 
     #[test]
     fn change_row_matches_its_sample_and_has_no_new_messages() {
-        let row = ChangeRow { change: MessageChange::Delete, time_s: 0x0102, kind: 2, id: "g", number: 7, seq: 0, deleted: b"ab" };
+        let row = ChangeRow {
+            change: MessageChange::Delete,
+            time_s: 0x0102,
+            channel_type: 2,
+            channel_id: "g",
+            channel_number: 7,
+            seq: 0,
+            deleted_records: b"ab",
+        };
         let value = row.encode();
         let hex: String = value.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(hex, include_str!("../../testdata/rows/v4/journal.hex").trim());

@@ -1,17 +1,17 @@
-//! Format of a channel group's commands and answers in the raft log.
+//! Format of a channel group's commands and responses in the raft log.
 //!
 //! A command consists of a version, a kind, the leader's time and a body. The body of an append contains the frames of the request, unchanged. Its
-//! answer has one result for each frame, in order.
+//! response has one result for each frame, in order.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use wk_link::body;
 use wk_link::codec::{Body, DecodeError, Reader, put_text};
+use wk_link::impl_body;
 use wk_proto::cluster::v1::{Code, ImportReply, MessageChange};
 
-use super::rows::{ChanRow, seq_u32};
+use super::rows::{ChannelRow, seq_u32};
 use crate::error::Refusal;
 
-/// Version of commands and answers. A state machine stops at a command of a newer version: if it skipped the command, its state would differ from
+/// Version of commands and responses. A state machine stops at a command of a newer version: if it skipped the command, its state would differ from
 /// that of the other nodes.
 pub const VERSION: u8 = 1;
 /// Version of appends that store the last senders in the channel's row. Used only after the cluster has enabled the feature.
@@ -25,13 +25,13 @@ pub const EDIT_VERSION: u8 = 5;
 /// Version of edits and deletions that write a journal row. Used only after the cluster has enabled the feature.
 pub const CHANGE_VERSION: u8 = 6;
 /// Size of the header before the body. Unit: bytes.
-pub const HEAD_BYTES: usize = 10;
+pub const HEADER_BYTES: usize = 10;
 
 const KIND_APPEND: u8 = 1;
 const KIND_CURSORS: u8 = 2;
 const KIND_TRIM: u8 = 3;
 const KIND_DELETE: u8 = 4;
-const KIND_FORGET: u8 = 5;
+const KIND_REMOVE_CHANNEL: u8 = 5;
 const KIND_IMPORT: u8 = 6;
 const KIND_EDIT: u8 = 7;
 const KIND_LOSS: u8 = 8;
@@ -45,7 +45,7 @@ pub enum Command<'a> {
         /// Clock of the leader. Unit: ms since 1970.
         now_ms: i64,
         /// Whether to store the last senders in the channel's row.
-        senders: bool,
+        track_senders: bool,
         /// Frames of `wk_link::record::ChannelBatch`.
         frames: &'a [u8],
     },
@@ -53,22 +53,22 @@ pub enum Command<'a> {
     SaveCursors {
         changes: Vec<CursorChange<'a>>,
         /// Whether to save a summary of the journal from time to time. A node that starts then reads only the journal rows after it.
-        notes: bool,
+        save_summary: bool,
     },
     /// Removes the oldest messages of channels.
     Trim(Vec<Trim<'a>>),
     /// Removes single messages of a channel. With the second field, the journal records it.
-    Delete(Delete<'a>, Option<Remains<'a>>),
+    Delete(Delete<'a>, Option<DeletedRecords<'a>>),
     /// Removes a channel with all its messages.
-    Forget(Forget<'a>),
+    RemoveChannel(RemoveChannel<'a>),
     /// Adds messages from another server, claims a channel for them, or releases it.
     Import(Import<'a>),
     /// Replaces the payload of a message.
     Edit(Edit<'a>),
     /// Records the end of a stream in the journal, if that has not changed the message.
     StreamEnd(StreamEnd<'a>),
-    /// Records that a majority of the nodes has lost messages, see [`super::gap::Restores::lose`].
-    Loss {
+    /// Records that a majority of the nodes has lost messages, see [`super::restore_gap::Restores::record_loss`].
+    RecordLoss {
         /// Time at which a node noticed it. Unit: ms since 1970.
         at_ms: i64,
     },
@@ -80,14 +80,14 @@ pub struct Edit<'a> {
     /// Clock of the leader. Unit: ms since 1970.
     pub now_ms: i64,
     /// Channel type.
-    pub kind: u8,
+    pub channel_type: u8,
     /// Internal channel id.
-    pub id: &'a str,
+    pub channel_id: &'a str,
     pub seq: u64,
     /// Expected version of the message: the number of earlier edits.
-    pub expected: u32,
+    pub expected_version: u32,
     /// Hash of the request. It identifies a retry of the same edit.
-    pub request: u64,
+    pub request_hash: u64,
     /// Who edits. Unspecified: the command has [`EDIT_VERSION`], and writes no journal row.
     pub change: MessageChange,
     /// New row of the message. It ends with the hash of the payload that was sent, and the state machine appends the version. The caller ensures that
@@ -100,74 +100,74 @@ pub struct Edit<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Import<'a> {
     /// Channel type.
-    pub kind: u8,
+    pub channel_type: u8,
     /// Internal channel id.
-    pub id: &'a str,
+    pub channel_id: &'a str,
     /// Sequence number of the newest message. 0: there is none.
     pub after_seq: u64,
     /// Id of that message.
     pub after_id: i64,
     /// Whether the channel stays claimed afterwards, because more messages follow.
-    pub more: bool,
-    /// Frames of `wk_link::record::Stored`.
+    pub has_more: bool,
+    /// Frames of `wk_link::record::StoredMessage`.
     pub records: &'a [u8],
 }
 
-body!(Import<'a>: kind, id, after_seq, after_id, more, ..records);
+impl_body!(Import<'a>: channel_type, channel_id, after_seq, after_id, has_more, ..records);
 
 /// Removes a channel, if the message with `last_seq` is still its newest one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Forget<'a> {
+pub struct RemoveChannel<'a> {
     /// Channel type.
-    pub kind: u8,
+    pub channel_type: u8,
     /// Internal channel id.
-    pub id: &'a str,
+    pub channel_id: &'a str,
     /// Sequence number of the newest message.
     pub last_seq: u64,
     /// Ids of the messages that have an index row by message id.
     pub message_ids: Vec<i64>,
 }
 
-body!(Forget<'a>: kind, id, last_seq, message_ids);
+impl_body!(RemoveChannel<'a>: channel_type, channel_id, last_seq, message_ids);
 
 /// Removes the oldest messages of a channel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trim<'a> {
     /// Channel type.
-    pub kind: u8,
+    pub channel_type: u8,
     /// Internal channel id.
-    pub id: &'a str,
+    pub channel_id: &'a str,
     /// Sequence number of the first message that stays. If it is above the last one, no message stays.
-    pub first: u64,
+    pub first_seq: u64,
     /// Time at which that message was stored. 0: unknown. Unit: s since 1970.
-    pub first_s: u32,
+    pub first_time_s: u32,
 }
 
-body!(Trim<'a>: kind, id, first, first_s);
+impl_body!(Trim<'a>: channel_type, channel_id, first_seq, first_time_s);
 
 /// Removes single messages of a channel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Delete<'a> {
     /// Channel type.
-    pub kind: u8,
+    pub channel_type: u8,
     /// Internal channel id.
-    pub id: &'a str,
+    pub channel_id: &'a str,
     /// Sequence number and id of each message. Sequence numbers are never reused, so the state machine need not compare the id.
     pub messages: Vec<(u64, i64)>,
 }
 
-body!(Delete<'a>: kind, id, messages);
+impl_body!(Delete<'a>: channel_type, channel_id, messages);
 
 /// Data for the journal row of a [`Delete`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Remains<'a> {
+pub struct DeletedRecords<'a> {
     /// Clock of the leader. Unit: ms since 1970.
     pub now_ms: i64,
-    /// The messages without their payloads, as frames of `wk_link::record::Stored`.
+    /// The messages without their payloads, as frames of `wk_link::record::StoredMessage`.
     pub records: &'a [u8],
 }
 
-body!(Remains<'a>: now_ms, ..records);
+impl_body!(DeletedRecords<'a>: now_ms, ..records);
 
 /// End of a stream whose message keeps its payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -175,13 +175,13 @@ pub struct StreamEnd<'a> {
     /// Clock of the leader. Unit: ms since 1970.
     pub now_ms: i64,
     /// Channel type.
-    pub kind: u8,
+    pub channel_type: u8,
     /// Internal channel id.
-    pub id: &'a str,
+    pub channel_id: &'a str,
     pub seq: u64,
 }
 
-body!(StreamEnd<'a>: now_ms, kind, id, seq);
+impl_body!(StreamEnd<'a>: now_ms, channel_type, channel_id, seq);
 
 /// Change of a cursor.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -196,21 +196,21 @@ pub struct CursorChange<'a> {
     pub remove: bool,
 }
 
-body!(CursorChange<'a>: consumer, bucket, index, remove);
+impl_body!(CursorChange<'a>: consumer, bucket, index, remove);
 
 /// A command could not be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Misread {
+pub enum CommandError {
     /// The command was written by a newer program, so the state machine must stop.
-    Version(u8),
+    UnsupportedVersion(u8),
     /// The bytes are not a valid command. Every node refuses them.
-    Broken,
+    Malformed,
 }
 
 /// Begins an append command of [`VERSION`] or [`SENDERS_VERSION`]. The caller adds the frames.
 pub fn begin_append(version: u8, now_ms: i64, capacity: usize) -> BytesMut {
-    let mut out = BytesMut::with_capacity(HEAD_BYTES + capacity);
-    head(&mut out, version, KIND_APPEND, now_ms);
+    let mut out = BytesMut::with_capacity(HEADER_BYTES + capacity);
+    put_header(&mut out, version, KIND_APPEND, now_ms);
     out
 }
 
@@ -230,9 +230,9 @@ pub fn encode_delete(delete: &Delete<'_>) -> Bytes {
 }
 
 /// Like [`encode_delete`], for a deletion that the journal records.
-pub fn encode_recorded_delete(delete: &Delete<'_>, remains: &Remains<'_>) -> Bytes {
+pub fn encode_recorded_delete(delete: &Delete<'_>, deleted: &DeletedRecords<'_>) -> Bytes {
     let mut out = BytesMut::from(encode(CHANGE_VERSION, KIND_DELETE, delete));
-    remains.encode(&mut out);
+    deleted.encode(&mut out);
     out.freeze()
 }
 
@@ -242,8 +242,8 @@ pub fn encode_stream_end(end: &StreamEnd<'_>) -> Bytes {
 }
 
 /// Encodes a command that removes a channel.
-pub fn encode_forget(forget: &Forget<'_>) -> Bytes {
-    encode(RETENTION_VERSION, KIND_FORGET, forget)
+pub fn encode_remove_channel(removal: &RemoveChannel<'_>) -> Bytes {
+    encode(RETENTION_VERSION, KIND_REMOVE_CHANNEL, removal)
 }
 
 /// Encodes a command that imports messages.
@@ -253,14 +253,14 @@ pub fn encode_import(import: &Import<'_>) -> Bytes {
 
 /// Encodes a command that edits a message.
 pub fn encode_edit(edit: &Edit<'_>) -> Bytes {
-    let mut out = BytesMut::with_capacity(HEAD_BYTES + 24 + edit.id.len() + edit.row.len());
+    let mut out = BytesMut::with_capacity(HEADER_BYTES + 24 + edit.channel_id.len() + edit.row.len());
     let is_recorded = edit.change != MessageChange::Unspecified;
-    head(&mut out, if is_recorded { CHANGE_VERSION } else { EDIT_VERSION }, KIND_EDIT, edit.now_ms);
-    out.put_u8(edit.kind);
-    put_text(&mut out, edit.id);
+    put_header(&mut out, if is_recorded { CHANGE_VERSION } else { EDIT_VERSION }, KIND_EDIT, edit.now_ms);
+    out.put_u8(edit.channel_type);
+    put_text(&mut out, edit.channel_id);
     out.put_u64_le(edit.seq);
-    out.put_u32_le(edit.expected);
-    out.put_u64_le(edit.request);
+    out.put_u32_le(edit.expected_version);
+    out.put_u64_le(edit.request_hash);
     if is_recorded {
         edit.change.encode(&mut out);
     }
@@ -270,7 +270,7 @@ pub fn encode_edit(edit: &Edit<'_>) -> Bytes {
 
 fn encode<'a>(version: u8, kind: u8, body: &impl Body<'a>) -> Bytes {
     let mut out = BytesMut::new();
-    head(&mut out, version, kind, 0);
+    put_header(&mut out, version, kind, 0);
     body.encode(&mut out);
     out.freeze()
 }
@@ -278,81 +278,84 @@ fn encode<'a>(version: u8, kind: u8, body: &impl Body<'a>) -> Bytes {
 /// Encodes a command that records a loss.
 #[must_use]
 pub fn encode_loss(at_ms: i64) -> Bytes {
-    let mut out = BytesMut::with_capacity(HEAD_BYTES);
-    head(&mut out, EDIT_VERSION, KIND_LOSS, at_ms);
+    let mut out = BytesMut::with_capacity(HEADER_BYTES);
+    put_header(&mut out, EDIT_VERSION, KIND_LOSS, at_ms);
     out.freeze()
 }
 
-fn head(out: &mut BytesMut, version: u8, kind: u8, now_ms: i64) {
+fn put_header(out: &mut BytesMut, version: u8, kind: u8, now_ms: i64) {
     out.put_u8(version);
     out.put_u8(kind);
     out.put_i64_le(now_ms);
 }
 
 /// Decodes a command.
-pub fn decode(command: &[u8]) -> Result<Command<'_>, Misread> {
-    let mut r = Reader::new(command);
-    match r.u8("version") {
-        Ok(version @ VERSION..=CHANGE_VERSION) => decode_body(&mut r, version).map_err(|_| Misread::Broken),
-        Ok(version) => Err(Misread::Version(version)),
-        Err(_) => Err(Misread::Broken),
+pub fn decode(command: &[u8]) -> Result<Command<'_>, CommandError> {
+    let mut reader = Reader::new(command);
+    match reader.u8("version") {
+        Ok(version @ VERSION..=CHANGE_VERSION) => decode_body(&mut reader, version).map_err(|_| CommandError::Malformed),
+        Ok(version) => Err(CommandError::UnsupportedVersion(version)),
+        Err(_) => Err(CommandError::Malformed),
     }
 }
 
-fn decode_body<'a>(r: &mut Reader<'a>, version: u8) -> Result<Command<'a>, DecodeError> {
-    let kind = r.u8("kind")?;
-    let now_ms = r.i64("now_ms")?;
+fn decode_body<'a>(reader: &mut Reader<'a>, version: u8) -> Result<Command<'a>, DecodeError> {
+    let kind = reader.u8("kind")?;
+    let now_ms = reader.i64("now_ms")?;
     match kind {
-        KIND_APPEND => Ok(Command::Append { now_ms, senders: version >= SENDERS_VERSION, frames: r.rest() }),
-        KIND_CURSORS => Ok(Command::SaveCursors { changes: Body::read(r, "cursors")?, notes: version >= RETENTION_VERSION }),
-        KIND_TRIM if version >= RETENTION_VERSION => Body::read(r, "trims").map(Command::Trim),
-        KIND_DELETE if version >= RETENTION_VERSION => {
-            Ok(Command::Delete(Body::read(r, "delete")?, (version >= CHANGE_VERSION).then(|| Body::read(r, "remains")).transpose()?))
-        }
-        KIND_FORGET if version >= RETENTION_VERSION => Body::read(r, "forget").map(Command::Forget),
-        KIND_IMPORT if version >= IMPORT_VERSION => Body::read(r, "import").map(Command::Import),
+        KIND_APPEND => Ok(Command::Append { now_ms, track_senders: version >= SENDERS_VERSION, frames: reader.rest() }),
+        KIND_CURSORS => Ok(Command::SaveCursors { changes: Body::read(reader, "cursors")?, save_summary: version >= RETENTION_VERSION }),
+        KIND_TRIM if version >= RETENTION_VERSION => Body::read(reader, "trims").map(Command::Trim),
+        KIND_DELETE if version >= RETENTION_VERSION => Ok(Command::Delete(
+            Body::read(reader, "delete")?,
+            (version >= CHANGE_VERSION).then(|| Body::read(reader, "remains")).transpose()?,
+        )),
+        KIND_REMOVE_CHANNEL if version >= RETENTION_VERSION => Body::read(reader, "forget").map(Command::RemoveChannel),
+        KIND_IMPORT if version >= IMPORT_VERSION => Body::read(reader, "import").map(Command::Import),
         KIND_EDIT if version >= EDIT_VERSION => Ok(Command::Edit(Edit {
             now_ms,
-            kind: r.u8("type")?,
-            id: r.text("id")?,
-            seq: r.u64("sequence")?,
-            expected: r.u32("expected version")?,
-            request: r.u64("request")?,
-            change: if version >= CHANGE_VERSION { Body::read(r, "change")? } else { MessageChange::Unspecified },
-            row: r.rest(),
+            channel_type: reader.u8("type")?,
+            channel_id: reader.text("id")?,
+            seq: reader.u64("sequence")?,
+            expected_version: reader.u32("expected version")?,
+            request_hash: reader.u64("request")?,
+            change: if version >= CHANGE_VERSION { Body::read(reader, "change")? } else { MessageChange::Unspecified },
+            row: reader.rest(),
         })),
-        KIND_LOSS if version >= EDIT_VERSION => Ok(Command::Loss { at_ms: now_ms }),
-        KIND_STREAM_END if version >= CHANGE_VERSION => Body::read(r, "stream end").map(Command::StreamEnd),
-        _ => Err(DecodeError::Range("kind")),
+        KIND_LOSS if version >= EDIT_VERSION => Ok(Command::RecordLoss { at_ms: now_ms }),
+        KIND_STREAM_END if version >= CHANGE_VERSION => Body::read(reader, "stream end").map(Command::StreamEnd),
+        _ => Err(DecodeError::OutOfRange("kind")),
     }
 }
 
-/// Encodes the answer of a command that removes messages: the number of removed messages.
-pub fn answer_removed(messages: u64) -> Bytes {
+/// Encodes the response of a command that removes messages: the number of removed messages.
+pub fn removed_response(messages: u64) -> Bytes {
     let mut out = BytesMut::with_capacity(12);
     out.put_i32_le(0);
     out.put_u64_le(messages);
     out.freeze()
 }
 
-/// Decodes the answer of [`answer_removed`].
-pub fn read_removed(answer: &[u8]) -> Result<u64, Refusal> {
-    read_answer(answer, |r| r.u64("messages"))
+/// Decodes the response of [`removed_response`].
+pub fn decode_removed(response: &[u8]) -> Result<u64, Refusal> {
+    decode_response(response, |reader| reader.u64("messages"))
 }
 
-/// Encodes the answer of an import: whether it was applied, now or earlier, and the newest message of the channel.
-pub fn answer_imported(done: bool, row: &ChanRow) -> Bytes {
+/// Encodes the response of an import: whether it was applied, now or earlier, and the newest message of the channel.
+pub fn imported_response(is_applied: bool, row: &ChannelRow) -> Bytes {
     let mut out = BytesMut::with_capacity(17);
     out.put_i32_le(0);
-    out.put_u8(u8::from(done));
+    out.put_u8(u8::from(is_applied));
     out.put_u32_le(seq_u32(row.last_seq));
     out.put_i64_le(row.last_message_id);
     out.freeze()
 }
 
-/// Decodes the answer of [`answer_imported`].
-pub fn read_imported(answer: &[u8]) -> Result<ImportReply, Refusal> {
-    read_answer(answer, |r| Ok(ImportReply { done: r.u8("done")? != 0, last_seq: r.u32("sequence")?, last_id: r.i64("message id")? }))
+/// Decodes the response of [`imported_response`].
+pub fn decode_imported(response: &[u8]) -> Result<ImportReply, Refusal> {
+    decode_response(response, |reader| {
+        Ok(ImportReply { done: reader.u8("done")? != 0, last_seq: reader.u32("sequence")?, last_id: reader.i64("message id")? })
+    })
 }
 
 /// Result of an edit.
@@ -372,7 +375,7 @@ pub enum EditResult {
 }
 
 impl EditResult {
-    /// Encodes the answer of an edit.
+    /// Encodes the response of an edit.
     pub fn encode(self) -> Bytes {
         let (kind, version, time_ms) = match self {
             Self::Done { version, time_ms } => (0, version, time_ms),
@@ -387,31 +390,31 @@ impl EditResult {
         out.freeze()
     }
 
-    /// Decodes the answer of [`Self::encode`].
-    pub fn read(answer: &[u8]) -> Result<Self, Refusal> {
-        read_answer(answer, |r| match (r.u8("kind")?, r.u32("version")?, r.i64("time")?) {
+    /// Decodes the response of [`Self::encode`].
+    pub fn decode(response: &[u8]) -> Result<Self, Refusal> {
+        decode_response(response, |reader| match (reader.u8("kind")?, reader.u32("version")?, reader.i64("time")?) {
             (0, version, time_ms) => Ok(Self::Done { version, time_ms }),
             (1, version, _) => Ok(Self::Conflict(version)),
             (2, ..) => Ok(Self::Missing),
-            _ => Err(DecodeError::Range("kind")),
+            _ => Err(DecodeError::OutOfRange("kind")),
         })
     }
 }
 
-/// Decodes an answer. It begins with a code: 0 is followed by the fields, and any other code means a refusal.
-fn read_answer<'a, T>(answer: &'a [u8], fields: impl FnOnce(&mut Reader<'a>) -> Result<T, DecodeError>) -> Result<T, Refusal> {
-    let (mut r, broken) = (Reader::new(answer), || Refusal::unknown("answer of the state machine is broken"));
-    match i32::from_le_bytes(r.array("code").unwrap_or([0xff; 4])) {
-        0 => fields(&mut r).map_err(|_| broken()),
-        _ => match ChannelResult::read(&mut Reader::new(answer)) {
+/// Decodes a response. It begins with a code: 0 is followed by the fields, and any other code means a refusal.
+fn decode_response<'a, T>(response: &'a [u8], read_fields: impl FnOnce(&mut Reader<'a>) -> Result<T, DecodeError>) -> Result<T, Refusal> {
+    let (mut reader, malformed) = (Reader::new(response), || Refusal::unknown_outcome("answer of the state machine is broken"));
+    match i32::from_le_bytes(reader.array("code").unwrap_or([0xff; 4])) {
+        0 => read_fields(&mut reader).map_err(|_| malformed()),
+        _ => match ChannelResult::read(&mut Reader::new(response)) {
             Ok(ChannelResult::Refused(refusal)) => Err(refusal),
-            _ => Err(broken()),
+            _ => Err(malformed()),
         },
     }
 }
 
-/// Encodes the answer of a command that was refused as a whole.
-pub fn refuse(refusal: Refusal) -> Bytes {
+/// Encodes the response of a command that was refused as a whole.
+pub fn refusal_response(refusal: Refusal) -> Bytes {
     let mut out = BytesMut::new();
     ChannelResult::Refused(refusal).encode(&mut out);
     out.freeze()
@@ -428,7 +431,7 @@ pub struct StoredAt {
     pub duplicate: bool,
 }
 
-body!(StoredAt: message_id, seq, duplicate);
+impl_body!(StoredAt: message_id, seq, duplicate);
 
 /// Result of one channel's frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -446,7 +449,7 @@ pub enum ChannelResult {
 }
 
 impl ChannelResult {
-    /// Appends the result to an answer.
+    /// Appends the result to a response.
     pub fn encode(&self, out: &mut BytesMut) {
         match self {
             Self::Stored { timestamp_s, messages } => {
@@ -461,14 +464,14 @@ impl ChannelResult {
         }
     }
 
-    /// Decodes the next result of an answer.
-    pub fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let code = i32::from_le_bytes(r.array("code")?);
+    /// Decodes the next result of a response.
+    pub fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let code = i32::from_le_bytes(reader.array("code")?);
         if code == 0 {
-            return Ok(Self::Stored { timestamp_s: r.i64("timestamp")?, messages: Body::read(r, "messages")? });
+            return Ok(Self::Stored { timestamp_s: reader.i64("timestamp")?, messages: Body::read(reader, "messages")? });
         }
-        let code = Code::try_from(code).map_err(|_| DecodeError::Range("code"))?;
-        let detail = r.text("detail")?.to_owned().into();
+        let code = Code::try_from(code).map_err(|_| DecodeError::OutOfRange("code"))?;
+        let detail = reader.text("detail")?.to_owned().into();
         Ok(Self::Refused(Refusal { code, detail, retry_after_ms: 0 }))
     }
 }
@@ -479,89 +482,111 @@ mod tests {
 
     #[test]
     fn removals_round_trip_and_are_unknown_to_older_versions() {
-        let trims = vec![Trim { kind: 2, id: "g", first: 7, first_s: 9 }, Trim { kind: 1, id: "a@b", first: 1, first_s: 0 }];
-        let delete = Delete { kind: 2, id: "g", messages: vec![(7, 70), (9, 90)] };
-        let forget = Forget { kind: 8, id: "t", last_seq: 5, message_ids: vec![1, 2] };
+        let trims = vec![
+            Trim { channel_type: 2, channel_id: "g", first_seq: 7, first_time_s: 9 },
+            Trim { channel_type: 1, channel_id: "a@b", first_seq: 1, first_time_s: 0 },
+        ];
+        let delete = Delete { channel_type: 2, channel_id: "g", messages: vec![(7, 70), (9, 90)] };
+        let removal = RemoveChannel { channel_type: 8, channel_id: "t", last_seq: 5, message_ids: vec![1, 2] };
         let trim = encode_trims(&trims);
-        let single = encode_delete(&delete);
-        let whole = encode_forget(&forget);
-        assert_eq!((decode(&trim), decode(&single)), (Ok(Command::Trim(trims)), Ok(Command::Delete(delete, None))));
-        assert_eq!(decode(&whole), Ok(Command::Forget(forget)));
-        for command in [trim, single, whole] {
+        let delete_command = encode_delete(&delete);
+        let remove_command = encode_remove_channel(&removal);
+        assert_eq!((decode(&trim), decode(&delete_command)), (Ok(Command::Trim(trims)), Ok(Command::Delete(delete, None))));
+        assert_eq!(decode(&remove_command), Ok(Command::RemoveChannel(removal)));
+        for command in [trim, delete_command, remove_command] {
             let mut older = command.to_vec();
             older[0] = SENDERS_VERSION;
-            assert_eq!(decode(&older), Err(Misread::Broken));
-            assert_eq!(decode(&command[..command.len() - 1]), Err(Misread::Broken));
+            assert_eq!(decode(&older), Err(CommandError::Malformed));
+            assert_eq!(decode(&command[..command.len() - 1]), Err(CommandError::Malformed));
         }
-        assert_eq!(read_removed(&answer_removed(5)), Ok(5));
-        assert_eq!(read_removed(&refuse(Refusal::rejected("no"))), Err(Refusal::rejected("no")));
-        assert!(read_removed(&[]).is_err());
+        assert_eq!(decode_removed(&removed_response(5)), Ok(5));
+        assert_eq!(decode_removed(&refusal_response(Refusal::rejected("no"))), Err(Refusal::rejected("no")));
+        assert!(decode_removed(&[]).is_err());
     }
 
     #[test]
     fn imports_round_trip_and_are_unknown_to_older_versions() {
-        let import = Import { kind: 2, id: "g", after_seq: 7, after_id: 70, more: true, records: b"abc" };
+        let import = Import { channel_type: 2, channel_id: "g", after_seq: 7, after_id: 70, has_more: true, records: b"abc" };
         let command = encode_import(&import);
         assert_eq!(decode(&command), Ok(Command::Import(import)));
         let mut older = command.to_vec();
         older[0] = RETENTION_VERSION;
-        assert_eq!((decode(&older), decode(&command[..command.len() - 4])), (Err(Misread::Broken), Err(Misread::Broken)));
-        let row = ChanRow { last_seq: 7, last_message_id: 70, ..ChanRow::default() };
-        assert_eq!(read_imported(&answer_imported(true, &row)), Ok(ImportReply { done: true, last_seq: 7, last_id: 70 }));
-        assert_eq!(read_imported(&refuse(Refusal::importing())), Err(Refusal::importing()));
+        assert_eq!((decode(&older), decode(&command[..command.len() - 4])), (Err(CommandError::Malformed), Err(CommandError::Malformed)));
+        let row = ChannelRow { last_seq: 7, last_message_id: 70, ..ChannelRow::default() };
+        assert_eq!(decode_imported(&imported_response(true, &row)), Ok(ImportReply { done: true, last_seq: 7, last_id: 70 }));
+        assert_eq!(decode_imported(&refusal_response(Refusal::importing())), Err(Refusal::importing()));
     }
 
     #[test]
     fn edits_round_trip_and_are_unknown_to_older_versions() {
-        let edit = Edit { now_ms: 5, kind: 2, id: "g", seq: 7, expected: 1, request: 9, change: MessageChange::Unspecified, row: b"abc" };
+        let edit = Edit {
+            now_ms: 5,
+            channel_type: 2,
+            channel_id: "g",
+            seq: 7,
+            expected_version: 1,
+            request_hash: 9,
+            change: MessageChange::Unspecified,
+            row: b"abc",
+        };
         let command = encode_edit(&edit);
         assert_eq!(decode(&command), Ok(Command::Edit(edit)));
         let mut older = command.to_vec();
         older[0] = IMPORT_VERSION;
-        assert_eq!((decode(&older), decode(&command[..command.len() - 4])), (Err(Misread::Broken), Err(Misread::Broken)));
-        assert_eq!(decode(&encode_loss(5)), Ok(Command::Loss { at_ms: 5 }));
+        assert_eq!((decode(&older), decode(&command[..command.len() - 4])), (Err(CommandError::Malformed), Err(CommandError::Malformed)));
+        assert_eq!(decode(&encode_loss(5)), Ok(Command::RecordLoss { at_ms: 5 }));
         for result in [EditResult::Done { version: 2, time_ms: 8 }, EditResult::Conflict(3), EditResult::Missing] {
-            assert_eq!(EditResult::read(&result.encode()), Ok(result));
+            assert_eq!(EditResult::decode(&result.encode()), Ok(result));
         }
-        assert_eq!(EditResult::read(&refuse(Refusal::rejected("no"))), Err(Refusal::rejected("no")));
+        assert_eq!(EditResult::decode(&refusal_response(Refusal::rejected("no"))), Err(Refusal::rejected("no")));
     }
 
     #[test]
-    fn commands_and_answers_round_trip() {
-        for (version, senders) in [(VERSION, false), (SENDERS_VERSION, true)] {
+    fn commands_and_responses_round_trip() {
+        for (version, track_senders) in [(VERSION, false), (SENDERS_VERSION, true)] {
             let mut append = begin_append(version, 5, 3);
             append.put_slice(b"abc");
-            assert_eq!(decode(&append), Ok(Command::Append { now_ms: 5, senders, frames: b"abc" }));
+            assert_eq!(decode(&append), Ok(Command::Append { now_ms: 5, track_senders, frames: b"abc" }));
         }
         let change = CursorChange { consumer: "webhook", bucket: 0xffff, index: 9, remove: true };
-        for (version, notes) in [(VERSION, false), (RETENTION_VERSION, true)] {
+        for (version, save_summary) in [(VERSION, false), (RETENTION_VERSION, true)] {
             let command = encode_cursors(version, [change.clone()].into_iter());
-            assert_eq!(decode(&command), Ok(Command::SaveCursors { changes: vec![change.clone()], notes }));
+            assert_eq!(decode(&command), Ok(Command::SaveCursors { changes: vec![change.clone()], save_summary }));
         }
-        assert_eq!(decode(&[9, 1]), Err(Misread::Version(9)));
-        assert_eq!(decode(&[]), Err(Misread::Broken));
-        assert_eq!(decode(&[VERSION, 77, 0, 0, 0, 0, 0, 0, 0, 0]), Err(Misread::Broken));
+        assert_eq!(decode(&[9, 1]), Err(CommandError::UnsupportedVersion(9)));
+        assert_eq!(decode(&[]), Err(CommandError::Malformed));
+        assert_eq!(decode(&[VERSION, 77, 0, 0, 0, 0, 0, 0, 0, 0]), Err(CommandError::Malformed));
         let results = [
             ChannelResult::Stored { timestamp_s: 4, messages: vec![StoredAt { message_id: 8, seq: 2, duplicate: true }] },
             ChannelResult::Refused(Refusal::rejected("no")),
         ];
         let mut out = BytesMut::new();
         results.iter().for_each(|result| result.encode(&mut out));
-        let mut r = Reader::new(&out);
+        let mut reader = Reader::new(&out);
         for result in results {
-            assert_eq!(ChannelResult::read(&mut r), Ok(result));
+            assert_eq!(ChannelResult::read(&mut reader), Ok(result));
         }
-        assert!(r.is_empty());
+        assert!(reader.is_empty());
     }
 
     #[test]
     fn recorded_changes_round_trip_and_stop_older_programs() {
-        let edit = Edit { now_ms: 5, kind: 2, id: "g", seq: 7, expected: 1, request: 9, change: MessageChange::UserEdit, row: b"abc" };
-        let (delete, remains) = (Delete { kind: 2, id: "g", messages: vec![(7, 70)] }, Remains { now_ms: 5, records: b"abc" });
-        let end = StreamEnd { now_ms: 5, kind: 2, id: "g", seq: 7 };
+        let edit = Edit {
+            now_ms: 5,
+            channel_type: 2,
+            channel_id: "g",
+            seq: 7,
+            expected_version: 1,
+            request_hash: 9,
+            change: MessageChange::UserEdit,
+            row: b"abc",
+        };
+        let (delete, deleted) =
+            (Delete { channel_type: 2, channel_id: "g", messages: vec![(7, 70)] }, DeletedRecords { now_ms: 5, records: b"abc" });
+        let end = StreamEnd { now_ms: 5, channel_type: 2, channel_id: "g", seq: 7 };
         for (encoded, command) in [
             (encode_edit(&edit), Command::Edit(edit)),
-            (encode_recorded_delete(&delete, &remains), Command::Delete(delete, Some(remains))),
+            (encode_recorded_delete(&delete, &deleted), Command::Delete(delete, Some(deleted))),
             (encode_stream_end(&end), Command::StreamEnd(end)),
         ] {
             assert_eq!((encoded[0], decode(&encoded)), (CHANGE_VERSION, Ok(command)));

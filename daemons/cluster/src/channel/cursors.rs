@@ -10,8 +10,8 @@ use super::command::CursorChange;
 use wk_store::keys::{self, SysKind};
 use wk_store::{Cf, DataDb, Direction, GroupId, StoreError};
 
-use super::rows::{CursorRow, CursorsRow, NewestRow, decode_journal};
-use crate::limits::{CURSORS_PER_GROUP_MAX, JOURNAL_CUT_STEP, JOURNAL_NOTE_STEP};
+use super::rows::{CursorRow, CursorsRow, JournalSummaryRow, decode_journal};
+use crate::limits::{CURSORS_PER_GROUP_MAX, JOURNAL_SUMMARY_STEP, JOURNAL_TRUNCATE_STEP};
 
 /// Consumer that distributes messages. It has one cursor for each bucket.
 pub const DISPATCH: &str = "dispatch";
@@ -24,66 +24,68 @@ pub struct Cursors {
     /// Consumer → bucket → position.
     positions: BTreeMap<Box<str>, BTreeMap<u16, u64>>,
     /// Journal rows up to this index were removed.
-    cut: u64,
+    truncated_upto: u64,
     /// Newest journal row of each bucket. Rows that were removed may be missing.
     newest: BTreeMap<u16, u64>,
     /// Newest journal row.
-    newest_any: u64,
+    newest_index: u64,
     /// Journal index up to which `newest` was saved.
-    noted: u64,
+    summary_upto: u64,
     /// Whether something has changed since the cursors were last saved.
     dirty: bool,
 }
 
 impl Cursors {
     /// Reads the cursors of a group. From the journal, it reads only the rows after the saved summary.
-    pub fn read(db: &DataDb, group: GroupId) -> Result<Self, StoreError> {
-        let row = |kind| db.get(Cf::Sys, keys::sys(kind, group));
-        let mut cursors = Self::of(row(SysKind::Cursors)?.map_or(Ok(CursorsRow::default()), |value| CursorsRow::decode(&value))?);
-        let noted = row(SysKind::Newest)?.map_or(Ok(NewestRow::default()), |value| NewestRow::decode(&value))?;
-        cursors.noted = noted.upto;
-        noted.newest.into_iter().for_each(|(bucket, index)| cursors.seen(bucket, index));
-        let (from, mut fault) = (keys::jrnl(group, cursors.cut.max(noted.upto) + 1), Ok(()));
-        db.visit(Cf::Jrnl, &from, &keys::jrnl(group, u64::MAX), Direction::Forward, |key, value| {
-            fault = cursors.look(key, value);
-            fault.is_ok()
+    pub fn load(db: &DataDb, group: GroupId) -> Result<Self, StoreError> {
+        let read_sys_row = |kind| db.get(Cf::Sys, keys::sys(kind, group));
+        let mut cursors =
+            Self::from_row(read_sys_row(SysKind::Cursors)?.map_or(Ok(CursorsRow::default()), |value| CursorsRow::decode(&value))?);
+        let summary =
+            read_sys_row(SysKind::JournalHeads)?.map_or(Ok(JournalSummaryRow::default()), |value| JournalSummaryRow::decode(&value))?;
+        cursors.summary_upto = summary.upto;
+        summary.newest.into_iter().for_each(|(bucket, index)| cursors.record_row(bucket, index));
+        let (from, mut result) = (keys::jrnl(group, cursors.truncated_upto.max(summary.upto) + 1), Ok(()));
+        db.scan(Cf::Jrnl, &from, &keys::jrnl(group, u64::MAX), Direction::Forward, |key, value| {
+            result = cursors.replay_row(key, value);
+            result.is_ok()
         })?;
-        fault.map(|()| cursors)
+        result.map(|()| cursors)
     }
 
     /// Reads one stored journal row.
-    fn look(&mut self, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
-        let (_, index) = keys::jrnl_decode(key).ok_or(StoreError::Shape { what: "journal key" })?;
+    fn replay_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
+        let (_, index) = keys::jrnl_decode(key).ok_or(StoreError::Malformed { what: "journal key" })?;
         if ChangeRow::decode(value)?.is_some() {
-            self.changed(index);
+            self.record_change(index);
         }
-        decode_journal(value)?.iter().for_each(|item| self.seen(item.bucket, index));
+        decode_journal(value)?.iter().for_each(|item| self.record_row(item.bucket, index));
         Ok(())
     }
 
     /// Loads the stored cursors. The caller must still add the newest journal rows.
-    fn of(row: CursorsRow) -> Self {
+    fn from_row(row: CursorsRow) -> Self {
         let mut positions: BTreeMap<Box<str>, BTreeMap<u16, u64>> = BTreeMap::new();
         for cursor in row.cursors {
             positions.entry(cursor.consumer).or_default().insert(cursor.bucket, cursor.index);
         }
-        Self { positions, cut: row.cut, ..Self::default() }
+        Self { positions, truncated_upto: row.truncated_upto, ..Self::default() }
     }
 
     /// Records that the journal has a row at `index` with messages of `bucket`.
-    pub fn seen(&mut self, bucket: u16, index: u64) {
+    pub fn record_row(&mut self, bucket: u16, index: u64) {
         self.newest.insert(bucket, index);
-        self.newest_any = self.newest_any.max(index);
+        self.newest_index = self.newest_index.max(index);
     }
 
     /// Records that the journal has a row about a change at `index`. Only cursors of the whole group keep it, because dispatchers skip such rows.
-    pub fn changed(&mut self, index: u64) {
-        self.seen(WHOLE_GROUP, index);
+    pub fn record_change(&mut self, index: u64) {
+        self.record_row(WHOLE_GROUP, index);
     }
 
-    /// Records that a row is being written at `index`. Like [`Cursors::seen`], but also creates the dispatch cursor of the bucket.
-    pub fn written(&mut self, bucket: u16, index: u64) {
-        self.seen(bucket, index);
+    /// Records that a row is being written at `index`. Like [`Cursors::record_row`], but also creates the dispatch cursor of the bucket.
+    pub fn record_write(&mut self, bucket: u16, index: u64) {
+        self.record_row(bucket, index);
         if self.positions.get(DISPATCH).is_none_or(|buckets| !buckets.contains_key(&bucket)) {
             self.positions.entry(DISPATCH.into()).or_default().insert(bucket, index.saturating_sub(1));
             self.dirty = true;
@@ -93,7 +95,7 @@ impl Cursors {
     /// Applies a change at the log index `index`. Positions never decrease, and are capped at `index`. Returns false if there is no space for a new
     /// cursor.
     #[must_use]
-    pub fn change(&mut self, change: &CursorChange<'_>, index: u64) -> bool {
+    pub fn apply_change(&mut self, change: &CursorChange<'_>, index: u64) -> bool {
         self.dirty = true;
         if change.remove {
             if let Some(buckets) = self.positions.get_mut(change.consumer) {
@@ -114,46 +116,46 @@ impl Cursors {
     }
 
     /// Journal index up to which every consumer has read all rows of its buckets.
-    pub fn read_up_to(&self) -> u64 {
-        let holds = |(bucket, position): (&u16, &u64)| {
-            let newest = if *bucket == WHOLE_GROUP { self.newest_any } else { self.newest.get(bucket).copied().unwrap_or(0) };
-            // Rows up to `cut` are already removed, so no cursor needs them. After a restart `newest` lacks them.
-            (newest > self.cut.max(*position)).then_some(*position)
+    pub fn consumed_upto(&self) -> u64 {
+        let blocking_position = |(bucket, position): (&u16, &u64)| {
+            let newest = if *bucket == WHOLE_GROUP { self.newest_index } else { self.newest.get(bucket).copied().unwrap_or(0) };
+            // Rows up to `truncated_upto` are already removed, so no cursor needs them. After a restart `newest` lacks them.
+            (newest > self.truncated_upto.max(*position)).then_some(*position)
         };
-        self.positions.values().flatten().filter_map(holds).min().unwrap_or(self.newest_any)
+        self.positions.values().flatten().filter_map(blocking_position).min().unwrap_or(self.newest_index)
     }
 
     /// Newest journal row.
     pub fn newest(&self) -> u64 {
-        self.newest_any
+        self.newest_index
     }
 
-    /// Returns a summary of the journal up to `index`, if the previous summary is at least [`JOURNAL_NOTE_STEP`] entries old. A node that starts
-    /// reads only the rows after it. The caller must have reported all rows up to `index` with [`Self::seen`] or [`Self::written`].
-    pub fn take_newest(&mut self, index: u64) -> Option<NewestRow> {
-        if index < self.noted + JOURNAL_NOTE_STEP {
+    /// Returns a summary of the journal up to `index`, if the previous summary is at least [`JOURNAL_SUMMARY_STEP`] entries old. A node that starts
+    /// reads only the rows after it. The caller must have reported all rows up to `index` with [`Self::record_row`] or [`Self::record_write`].
+    pub fn take_summary(&mut self, index: u64) -> Option<JournalSummaryRow> {
+        if index < self.summary_upto + JOURNAL_SUMMARY_STEP {
             return None;
         }
-        self.noted = index;
-        let above = self.newest.iter().filter(|(_, newest)| **newest > self.cut);
-        Some(NewestRow { upto: index, newest: above.map(|(bucket, newest)| (*bucket, *newest)).collect() })
+        self.summary_upto = index;
+        let retained = self.newest.iter().filter(|(_, newest)| **newest > self.truncated_upto);
+        Some(JournalSummaryRow { upto: index, newest: retained.map(|(bucket, newest)| (*bucket, *newest)).collect() })
     }
 
     /// Returns the range `from..=to` of journal rows that can be removed now: no cursor needs them, and there are enough of them to justify a range
     /// tombstone.
-    pub fn take_cut(&mut self) -> Option<(u64, u64)> {
-        let to = self.read_up_to();
-        if to < self.cut + JOURNAL_CUT_STEP {
+    pub fn take_truncation(&mut self) -> Option<(u64, u64)> {
+        let to = self.consumed_upto();
+        if to < self.truncated_upto + JOURNAL_TRUNCATE_STEP {
             return None;
         }
-        let from = self.cut + 1;
-        self.cut = to;
+        let from = self.truncated_upto + 1;
+        self.truncated_upto = to;
         self.dirty = true;
         Some((from, to))
     }
 
     /// Cursors to be stored, if something has changed since the last call.
-    pub fn take_row(&mut self) -> Option<CursorsRow> {
+    pub fn take_dirty_row(&mut self) -> Option<CursorsRow> {
         std::mem::take(&mut self.dirty).then(|| {
             let mut cursors = Vec::new();
             for (consumer, buckets) in &self.positions {
@@ -163,13 +165,13 @@ impl Cursors {
                     index: *index,
                 }));
             }
-            CursorsRow { cut: self.cut, cursors }
+            CursorsRow { truncated_upto: self.truncated_upto, cursors }
         })
     }
 
     /// Journal rows up to this index were removed.
-    pub fn cut(&self) -> u64 {
-        self.cut
+    pub fn truncated_upto(&self) -> u64 {
+        self.truncated_upto
     }
 }
 
@@ -177,37 +179,37 @@ impl Cursors {
 mod tests {
     use super::*;
 
-    fn save(consumer: &str, bucket: u16, index: u64) -> CursorChange<'_> {
+    fn cursor_change(consumer: &str, bucket: u16, index: u64) -> CursorChange<'_> {
         CursorChange { consumer, bucket, index, remove: false }
     }
 
     #[test]
-    fn the_slowest_consumer_with_work_holds_the_journal() {
+    fn slowest_cursor_with_unread_rows_limits_truncation() {
         let mut cursors = Cursors::default();
         for index in 1..=1000 {
-            cursors.written(if index == 1 { 7 } else { 8 }, index);
+            cursors.record_write(if index == 1 { 7 } else { 8 }, index);
         }
-        assert_eq!(cursors.take_cut(), None, "both dispatch cursors are still at the start");
-        assert!(cursors.change(&save(DISPATCH, 8, 900), 1001));
-        assert_eq!(cursors.take_cut(), None, "bucket 7 has a row at 1");
-        assert!(cursors.change(&save(DISPATCH, 7, 1), 1002));
-        assert_eq!(cursors.take_cut(), Some((1, 900)), "bucket 7 has no newer rows, so its cursor does not prevent the removal");
-        assert!(cursors.change(&save(DISPATCH, 8, 5), 1003), "a smaller position is accepted");
-        assert!(cursors.change(&save(DISPATCH, 8, 9_999_999), 1004));
-        let row = cursors.take_row().expect("changed");
-        assert_eq!(row.cut, 900);
+        assert_eq!(cursors.take_truncation(), None, "both dispatch cursors are still at the start");
+        assert!(cursors.apply_change(&cursor_change(DISPATCH, 8, 900), 1001));
+        assert_eq!(cursors.take_truncation(), None, "bucket 7 has a row at 1");
+        assert!(cursors.apply_change(&cursor_change(DISPATCH, 7, 1), 1002));
+        assert_eq!(cursors.take_truncation(), Some((1, 900)), "bucket 7 has no newer rows, so its cursor does not prevent the removal");
+        assert!(cursors.apply_change(&cursor_change(DISPATCH, 8, 5), 1003), "a smaller position is accepted");
+        assert!(cursors.apply_change(&cursor_change(DISPATCH, 8, 9_999_999), 1004));
+        let row = cursors.take_dirty_row().expect("changed");
+        assert_eq!(row.truncated_upto, 900);
         assert_eq!(row.cursors.iter().map(|c| (c.bucket, c.index)).collect::<Vec<_>>(), [(7, 1), (8, 1004)]);
-        assert!(cursors.take_row().is_none());
+        assert!(cursors.take_dirty_row().is_none());
     }
 
     #[test]
-    fn a_consumer_of_the_whole_group_holds_until_it_is_removed() {
+    fn whole_group_cursor_blocks_truncation_until_removed() {
         let mut cursors = Cursors::default();
-        assert!(cursors.change(&save("webhook", WHOLE_GROUP, 0), 1));
-        (2..600).for_each(|index| cursors.written(3, index));
-        assert!(cursors.change(&save(DISPATCH, 3, 599), 600));
-        assert_eq!(cursors.take_cut(), None);
-        assert!(cursors.change(&CursorChange { remove: true, ..save("webhook", WHOLE_GROUP, 0) }, 601));
-        assert_eq!(cursors.take_cut(), Some((1, 599)));
+        assert!(cursors.apply_change(&cursor_change("webhook", WHOLE_GROUP, 0), 1));
+        (2..600).for_each(|index| cursors.record_write(3, index));
+        assert!(cursors.apply_change(&cursor_change(DISPATCH, 3, 599), 600));
+        assert_eq!(cursors.take_truncation(), None);
+        assert!(cursors.apply_change(&CursorChange { remove: true, ..cursor_change("webhook", WHOLE_GROUP, 0) }, 601));
+        assert_eq!(cursors.take_truncation(), Some((1, 599)));
     }
 }

@@ -5,17 +5,17 @@
 use std::ops::Range;
 
 use bytes::{BufMut, BytesMut};
-use wk_link::body;
 use wk_link::codec::{DecodeError, Reader, put_text};
+use wk_link::impl_body;
 use wk_store::StoreError;
 
 use super::changes::ChangeRow;
-use super::senders::{SENDERS, Senders};
+use super::senders::{RecentSenders, SENDERS_MAX};
 
 /// Format of a row: version 1, then these fields in this order.
 macro_rules! row {
     ($type:ty, $what:literal: $($field:ident),+) => {
-        wk_link::body!($type: $($field),+);
+        wk_link::impl_body!($type: $($field),+);
 
         impl $type {
             /// Encodes the row.
@@ -35,62 +35,62 @@ macro_rules! row {
 pub(crate) use row;
 
 const VERSION: u8 = 1;
-/// Version of journal rows without [`JournalItem::named`]. Version 1 also lacks [`JournalItem::senders`].
+/// Version of journal rows without [`JournalItem::external_ids`]. Version 1 also lacks [`JournalItem::sender_conns`].
 const JOURNAL_VERSION: u8 = 2;
-/// Version of journal rows with [`JournalItem::named`]. Used only if that field is not empty.
-const NAMED_JOURNAL_VERSION: u8 = 3;
+/// Version of journal rows with [`JournalItem::external_ids`]. Used only if that field is not empty.
+const EXTERNAL_IDS_VERSION: u8 = 3;
 
 /// Version of channel rows with the last senders.
 const SENDERS_VERSION: u8 = 2;
 /// Version of channel rows with the time of the last edit. Used only if a message of the channel was edited.
 const EDITED_VERSION: u8 = 3;
 
-/// State of one channel: value of a `chan` row.
+/// State of one channel: value of a `channel_row` row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct ChanRow {
+pub struct ChannelRow {
     /// Number of the channel in the keys of its messages. Unique in its group.
-    pub number: u64,
+    pub channel_number: u64,
     /// Sequence number of the newest message. 0: none yet.
     pub last_seq: u64,
     /// Sequence number of the oldest kept message.
     pub first_seq: u64,
     /// Time of the newest message. It may decrease when the clock is set back. Unit: ms since 1970.
-    pub last_ms: i64,
+    pub last_time_ms: i64,
     pub last_message_id: i64,
     /// An import has claimed the channel, so it accepts no other messages.
     pub claimed: bool,
     /// Time at which the oldest kept message was stored. 0: unknown. Unit: s since 1970.
-    pub first_s: u32,
+    pub first_time_s: u32,
     /// Newest sequence number that was individually deleted or skipped. 0: none.
-    pub gone_seq: u32,
+    pub last_tombstone_seq: u32,
     /// Last senders. `None`: a row of version 1, which lacks this field and the two before it.
-    pub senders: Option<Senders>,
+    pub senders: Option<RecentSenders>,
     /// Time of the last edit of a message, even if that message is gone. It never decreases. 0: none. Unit: ms since 1970.
-    pub edited_ms: i64,
+    pub last_edit_ms: i64,
 }
 
-impl ChanRow {
+impl ChannelRow {
     /// Encodes the row.
     pub fn encode(&self) -> Vec<u8> {
-        debug_assert!(self.edited_ms == 0 || self.senders.is_some(), "an edit converts the row");
-        let mut out = Vec::with_capacity(59 + 12 * SENDERS);
+        debug_assert!(self.last_edit_ms == 0 || self.senders.is_some(), "an edit converts the row");
+        let mut out = Vec::with_capacity(59 + 12 * SENDERS_MAX);
         out.put_u8(match &self.senders {
             None => VERSION,
-            Some(_) if self.edited_ms == 0 => SENDERS_VERSION,
+            Some(_) if self.last_edit_ms == 0 => SENDERS_VERSION,
             Some(_) => EDITED_VERSION,
         });
-        out.put_u64_le(self.number);
+        out.put_u64_le(self.channel_number);
         out.put_u64_le(self.last_seq);
         out.put_u64_le(self.first_seq);
-        out.put_i64_le(self.last_ms);
+        out.put_i64_le(self.last_time_ms);
         out.put_i64_le(self.last_message_id);
         out.put_u8(u8::from(self.claimed));
         if let Some(senders) = &self.senders {
-            out.put_u32_le(self.first_s);
-            out.put_u32_le(self.gone_seq);
+            out.put_u32_le(self.first_time_s);
+            out.put_u32_le(self.last_tombstone_seq);
             senders.encode(&mut out);
-            if self.edited_ms != 0 {
-                out.put_i64_le(self.edited_ms);
+            if self.last_edit_ms != 0 {
+                out.put_i64_le(self.last_edit_ms);
             }
         }
         out
@@ -99,23 +99,23 @@ impl ChanRow {
     /// Decodes the row.
     pub fn decode(value: &[u8]) -> Result<Self, StoreError> {
         let version = value.first().copied().filter(|version| [SENDERS_VERSION, EDITED_VERSION].contains(version)).unwrap_or(VERSION);
-        decode_version(value, version, "channel row", |r| {
+        decode_version(value, version, "channel row", |reader| {
             let row = Self {
-                number: r.u64("number")?,
-                last_seq: r.u64("last_seq")?,
-                first_seq: r.u64("first_seq")?,
-                last_ms: r.i64("last_ms")?,
-                last_message_id: r.i64("last_message_id")?,
-                claimed: r.u8("claimed")? != 0,
+                channel_number: reader.u64("number")?,
+                last_seq: reader.u64("last_seq")?,
+                first_seq: reader.u64("first_seq")?,
+                last_time_ms: reader.i64("last_ms")?,
+                last_message_id: reader.i64("last_message_id")?,
+                claimed: reader.u8("claimed")? != 0,
                 ..Self::default()
             };
             if version == VERSION {
                 return Ok(row);
             }
-            let (first_s, gone_seq) = (r.u32("first_s")?, r.u32("gone_seq")?);
-            let senders = Some(Senders::read(r)?);
-            let edited_ms = if version == EDITED_VERSION { r.i64("edited_ms")? } else { 0 };
-            Ok(Self { first_s, gone_seq, senders, edited_ms, ..row })
+            let (first_time_s, last_tombstone_seq) = (reader.u32("first_s")?, reader.u32("gone_seq")?);
+            let senders = Some(RecentSenders::read(reader)?);
+            let last_edit_ms = if version == EDITED_VERSION { reader.i64("edited_ms")? } else { 0 };
+            Ok(Self { first_time_s, last_tombstone_seq, senders, last_edit_ms, ..row })
         })
     }
 }
@@ -125,39 +125,39 @@ impl ChanRow {
 pub struct JournalItem {
     pub bucket: u16,
     /// Channel type.
-    pub kind: u8,
+    pub channel_type: u8,
     /// Internal channel id.
-    pub id: Box<str>,
+    pub channel_id: Box<str>,
     /// Channel number.
-    pub number: u64,
+    pub channel_number: u64,
     /// Sequence number of the first message.
     pub first_seq: u64,
     /// Number of messages, at least 1.
     pub count: u32,
     /// Connection that sent each message, or 0. Empty: unknown.
-    pub senders: Vec<u64>,
+    pub sender_conns: Vec<u64>,
     /// For each message, the channel id as its sender wrote it. Set only if receivers cannot derive that id. Empty list: no message needs it.
-    pub named: Vec<Box<str>>,
+    pub external_ids: Vec<Box<str>>,
 }
 
 /// Encodes a `jrnl` row: the messages that one applied entry has stored, by channel, in order.
 pub fn encode_journal(items: &[JournalItem]) -> BytesMut {
-    let mut out = BytesMut::with_capacity(5 + items.iter().map(|item| 52 + item.senders.len() * 8).sum::<usize>());
-    let has_names = items.iter().any(|item| !item.named.is_empty());
-    out.put_u8(if has_names { NAMED_JOURNAL_VERSION } else { JOURNAL_VERSION });
+    let mut out = BytesMut::with_capacity(5 + items.iter().map(|item| 52 + item.sender_conns.len() * 8).sum::<usize>());
+    let has_external_ids = items.iter().any(|item| !item.external_ids.is_empty());
+    out.put_u8(if has_external_ids { EXTERNAL_IDS_VERSION } else { JOURNAL_VERSION });
     out.put_u32_le(len_u32(items.len()));
     for item in items {
         out.put_u16_le(item.bucket);
-        out.put_u8(item.kind);
-        put_text(&mut out, &item.id);
-        out.put_u64_le(item.number);
+        out.put_u8(item.channel_type);
+        put_text(&mut out, &item.channel_id);
+        out.put_u64_le(item.channel_number);
         out.put_u64_le(item.first_seq);
         out.put_u32_le(item.count);
-        out.put_u32_le(len_u32(item.senders.len()));
-        item.senders.iter().for_each(|conn| out.put_u64_le(*conn));
-        if has_names {
-            out.put_u32_le(len_u32(item.named.len()));
-            item.named.iter().for_each(|named| put_text(&mut out, named));
+        out.put_u32_le(len_u32(item.sender_conns.len()));
+        item.sender_conns.iter().for_each(|conn| out.put_u64_le(*conn));
+        if has_external_ids {
+            out.put_u32_le(len_u32(item.external_ids.len()));
+            item.external_ids.iter().for_each(|external_id| put_text(&mut out, external_id));
         }
     }
     out
@@ -168,32 +168,32 @@ pub fn decode_journal(value: &[u8]) -> Result<Vec<JournalItem>, StoreError> {
     if ChangeRow::decode(value)?.is_some() {
         return Ok(Vec::new());
     }
-    let known = |version: &u8| [VERSION, JOURNAL_VERSION, NAMED_JOURNAL_VERSION].contains(version);
-    let version = value.first().copied().filter(known).unwrap_or(JOURNAL_VERSION);
-    decode_version(value, version, "journal row", |r| {
-        (0..r.u32("count")?)
+    let is_supported = |version: &u8| [VERSION, JOURNAL_VERSION, EXTERNAL_IDS_VERSION].contains(version);
+    let version = value.first().copied().filter(is_supported).unwrap_or(JOURNAL_VERSION);
+    decode_version(value, version, "journal row", |reader| {
+        (0..reader.u32("count")?)
             .map(|_| {
                 Ok(JournalItem {
-                    bucket: r.u16("bucket")?,
-                    kind: r.u8("kind")?,
-                    id: r.text("id")?.into(),
-                    number: r.u64("number")?,
-                    first_seq: r.u64("first_seq")?,
-                    count: r.u32("messages")?,
-                    senders: if version == VERSION { Vec::new() } else { senders(r)? },
-                    named: if version == NAMED_JOURNAL_VERSION { named(r)? } else { Vec::new() },
+                    bucket: reader.u16("bucket")?,
+                    channel_type: reader.u8("kind")?,
+                    channel_id: reader.text("id")?.into(),
+                    channel_number: reader.u64("number")?,
+                    first_seq: reader.u64("first_seq")?,
+                    count: reader.u32("messages")?,
+                    sender_conns: if version == VERSION { Vec::new() } else { read_sender_conns(reader)? },
+                    external_ids: if version == EXTERNAL_IDS_VERSION { read_external_ids(reader)? } else { Vec::new() },
                 })
             })
             .collect()
     })
 }
 
-fn senders(r: &mut Reader<'_>) -> Result<Vec<u64>, DecodeError> {
-    (0..r.u32("senders")?).map(|_| r.u64("sender")).collect()
+fn read_sender_conns(reader: &mut Reader<'_>) -> Result<Vec<u64>, DecodeError> {
+    (0..reader.u32("senders")?).map(|_| reader.u64("sender")).collect()
 }
 
-fn named(r: &mut Reader<'_>) -> Result<Vec<Box<str>>, DecodeError> {
-    (0..r.u32("names")?).map(|_| Ok(r.text("named")?.into())).collect()
+fn read_external_ids(reader: &mut Reader<'_>) -> Result<Vec<Box<str>>, DecodeError> {
+    (0..reader.u32("names")?).map(|_| Ok(reader.text("named")?.into())).collect()
 }
 
 /// Position of a consumer in a group's journal.
@@ -207,29 +207,29 @@ pub struct CursorRow {
     pub index: u64,
 }
 
-body!(CursorRow: consumer, bucket, index);
+impl_body!(CursorRow: consumer, bucket, index);
 
 /// Cursors of a group: value of its `sys` row of kind Cursors.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CursorsRow {
     /// Journal rows up to this index were removed.
-    pub cut: u64,
+    pub truncated_upto: u64,
     /// Sorted by consumer, then by bucket.
     pub cursors: Vec<CursorRow>,
 }
 
-row!(CursorsRow, "cursor row": cut, cursors);
+row!(CursorsRow, "cursor row": truncated_upto, cursors);
 
-/// Newest journal row of each bucket of a group: value of its `sys` row of kind Newest.
+/// Newest journal row of each bucket of a group: value of its `sys` row of kind JournalHeads.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct NewestRow {
+pub struct JournalSummaryRow {
     /// Journal index up to which this summary is complete.
     pub upto: u64,
     /// Bucket and index, in ascending order.
     pub newest: Vec<(u16, u64)>,
 }
 
-row!(NewestRow, "row of the newest journal rows": upto, newest);
+row!(JournalSummaryRow, "row of the newest journal rows": upto, newest);
 
 /// Encodes a row with one number: the next number of an allocator, or a counter.
 pub fn encode_number(number: u64) -> [u8; 9] {
@@ -242,41 +242,41 @@ pub fn encode_number(number: u64) -> [u8; 9] {
 
 /// Decodes a row with one number.
 pub fn decode_number(value: &[u8]) -> Result<u64, StoreError> {
-    decode(value, "row with a number", |r| r.u64("number"))
+    decode(value, "row with a number", |reader| reader.u64("number"))
 }
 
 /// Encodes an index row by message id. Value: channel number and sequence number.
-pub fn encode_place(number: u64, seq: u64) -> [u8; 16] {
+pub fn encode_location(channel_number: u64, seq: u64) -> [u8; 16] {
     let mut out = [0; 16];
     let (a, b) = out.split_at_mut(8);
-    a.copy_from_slice(&number.to_be_bytes());
+    a.copy_from_slice(&channel_number.to_be_bytes());
     b.copy_from_slice(&seq.to_be_bytes());
     out
 }
 
 /// Decodes an index row by message id: channel number and sequence number.
-pub fn decode_place(value: &[u8]) -> Result<(u64, u64), StoreError> {
+pub fn decode_location(value: &[u8]) -> Result<(u64, u64), StoreError> {
     match (value.first_chunk::<8>(), value.get(8..).and_then(|rest| <[u8; 8]>::try_from(rest).ok())) {
-        (Some(number), Some(seq)) => Ok((u64::from_be_bytes(*number), u64::from_be_bytes(seq))),
-        _ => Err(StoreError::Shape { what: "message id index" }),
+        (Some(channel_number), Some(seq)) => Ok((u64::from_be_bytes(*channel_number), u64::from_be_bytes(seq))),
+        _ => Err(StoreError::Malformed { what: "message id index" }),
     }
 }
 
 /// Decodes an index row by client number: the sequence number.
 pub fn decode_seq(value: &[u8]) -> Result<u64, StoreError> {
-    <[u8; 8]>::try_from(value).map(u64::from_be_bytes).map_err(|_| StoreError::Shape { what: "client number index" })
+    <[u8; 8]>::try_from(value).map(u64::from_be_bytes).map_err(|_| StoreError::Malformed { what: "client number index" })
 }
 
 /// Sequence numbers without a message. They end at the number in the key of their index row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Gone {
+pub enum Tombstone {
     /// One number, whose message was deleted individually. The value is the id of that message.
     Deleted(i64),
     /// Number of sequence numbers that were skipped.
     Skipped(u32),
 }
 
-impl Gone {
+impl Tombstone {
     /// Encodes the row: the id of the deleted message, or the count of skipped numbers.
     pub fn encode(self) -> Vec<u8> {
         match self {
@@ -290,11 +290,11 @@ impl Gone {
         let deleted = <[u8; 8]>::try_from(value).map(|id| Self::Deleted(i64::from_be_bytes(id)));
         deleted
             .or_else(|_| value.try_into().map(|count| Self::Skipped(u32::from_be_bytes(count))))
-            .map_err(|_| StoreError::Shape { what: "index of sequences without a message" })
+            .map_err(|_| StoreError::Malformed { what: "index of sequences without a message" })
     }
 
     /// Id of an individually deleted message.
-    pub fn deleted(self) -> Option<i64> {
+    pub fn deleted_id(self) -> Option<i64> {
         match self {
             Self::Deleted(message_id) => Some(message_id),
             Self::Skipped(_) => None,
@@ -315,9 +315,9 @@ impl Gone {
 pub(crate) fn decode<'a, T>(
     value: &'a [u8],
     what: &'static str,
-    fields: impl FnOnce(&mut Reader<'a>) -> Result<T, DecodeError>,
+    read_fields: impl FnOnce(&mut Reader<'a>) -> Result<T, DecodeError>,
 ) -> Result<T, StoreError> {
-    decode_version(value, VERSION, what, fields)
+    decode_version(value, VERSION, what, read_fields)
 }
 
 /// Decodes a value of the `expected` version, and checks that no bytes are left.
@@ -325,12 +325,12 @@ pub(crate) fn decode_version<'a, T>(
     value: &'a [u8],
     expected: u8,
     what: &'static str,
-    fields: impl FnOnce(&mut Reader<'a>) -> Result<T, DecodeError>,
+    read_fields: impl FnOnce(&mut Reader<'a>) -> Result<T, DecodeError>,
 ) -> Result<T, StoreError> {
-    let mut r = Reader::new(value);
-    let version = r.u8("version").map_err(|_| StoreError::Shape { what })?;
-    let decoded = fields(&mut r).map_err(|_| StoreError::Shape { what })?;
-    if version == expected && r.is_empty() { Ok(decoded) } else { Err(StoreError::Shape { what }) }
+    let mut reader = Reader::new(value);
+    let version = reader.u8("version").map_err(|_| StoreError::Malformed { what })?;
+    let decoded = read_fields(&mut reader).map_err(|_| StoreError::Malformed { what })?;
+    if version == expected && reader.is_empty() { Ok(decoded) } else { Err(StoreError::Malformed { what }) }
 }
 
 /// Converts a sequence number. It fits, because [`MESSAGE_SEQ_MAX`](crate::limits::MESSAGE_SEQ_MAX) has 32 bits.
@@ -346,89 +346,98 @@ pub(crate) fn len_u32(len: usize) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::channel::senders::Sender;
+    use crate::channel::senders::LastSent;
 
     fn hex(bytes: &[u8]) -> String {
         bytes.iter().map(|b| format!("{b:02x}")).collect()
     }
 
     fn item() -> JournalItem {
-        let (id, senders) = ("bob@ann".into(), vec![5, 0]);
-        JournalItem { bucket: 513, kind: 1, id, number: 7, first_seq: 9, count: 2, senders, named: Vec::new() }
+        let (channel_id, sender_conns) = ("bob@ann".into(), vec![5, 0]);
+        JournalItem {
+            bucket: 513,
+            channel_type: 1,
+            channel_id,
+            channel_number: 7,
+            first_seq: 9,
+            count: 2,
+            sender_conns,
+            external_ids: Vec::new(),
+        }
     }
 
     fn cursors() -> CursorsRow {
-        CursorsRow { cut: 3, cursors: vec![CursorRow { consumer: "dispatch".into(), bucket: 5, index: 70 }] }
+        CursorsRow { truncated_upto: 3, cursors: vec![CursorRow { consumer: "dispatch".into(), bucket: 5, index: 70 }] }
     }
 
-    fn chan() -> ChanRow {
-        let (last_ms, last_message_id) = (1_700_000_000_123, 99);
-        ChanRow { number: 1, last_seq: 2, first_seq: 1, last_ms, last_message_id, ..ChanRow::default() }
+    fn channel_row() -> ChannelRow {
+        let (last_time_ms, last_message_id) = (1_700_000_000_123, 99);
+        ChannelRow { channel_number: 1, last_seq: 2, first_seq: 1, last_time_ms, last_message_id, ..ChannelRow::default() }
     }
 
     #[test]
     fn golden_channel_v2() {
-        let mut senders = Senders::default();
-        assert_eq!(senders.wrote(Sender { uid: 7, seq: 1 }), None);
-        assert_eq!(senders.wrote(Sender { uid: 8, seq: 2 }), None);
-        let row = ChanRow { first_s: 1_700_000_000, gone_seq: 1, senders: Some(senders), ..chan() };
+        let mut senders = RecentSenders::default();
+        assert_eq!(senders.record(LastSent { uid_hash: 7, seq: 1 }), None);
+        assert_eq!(senders.record(LastSent { uid_hash: 8, seq: 2 }), None);
+        let row = ChannelRow { first_time_s: 1_700_000_000, last_tombstone_seq: 1, senders: Some(senders), ..channel_row() };
         assert_eq!(hex(&row.encode()), include_str!("../../testdata/rows/v2/channel.hex").trim());
-        assert_eq!(row.encode().len(), chan().encode().len() + 33, "extra bytes for two senders");
-        assert_eq!(ChanRow::decode(&row.encode()).expect("own row"), row);
-        for cut in 0..row.encode().len() {
-            assert!(ChanRow::decode(&row.encode()[..cut]).is_err());
+        assert_eq!(row.encode().len(), channel_row().encode().len() + 33, "extra bytes for two senders");
+        assert_eq!(ChannelRow::decode(&row.encode()).expect("own row"), row);
+        for len in 0..row.encode().len() {
+            assert!(ChannelRow::decode(&row.encode()[..len]).is_err());
         }
     }
 
     #[test]
     fn golden_channel_v3() {
-        let row = ChanRow { senders: Some(Senders::default()), edited_ms: 1_789_300_800_000, ..chan() };
+        let row = ChannelRow { senders: Some(RecentSenders::default()), last_edit_ms: 1_789_300_800_000, ..channel_row() };
         assert_eq!(hex(&row.encode()), include_str!("../../testdata/rows/v3/channel.hex").trim());
-        assert_eq!(ChanRow::decode(&row.encode()).expect("own row"), row);
-        for cut in 0..row.encode().len() {
-            assert!(ChanRow::decode(&row.encode()[..cut]).is_err());
+        assert_eq!(ChannelRow::decode(&row.encode()).expect("own row"), row);
+        for len in 0..row.encode().len() {
+            assert!(ChannelRow::decode(&row.encode()[..len]).is_err());
         }
     }
 
     #[test]
     fn golden_rows_v1() {
-        let chan = chan();
+        let channel = channel_row();
         let rows = [
-            hex(&chan.encode()),
+            hex(&channel.encode()),
             // Journal rows are written in version 2.
             include_str!("../../testdata/rows/v1/channel.hex").lines().nth(1).expect("a line").to_owned(),
             hex(&cursors().encode()),
             hex(&encode_number(17)),
-            hex(&encode_place(1, 2)),
+            hex(&encode_location(1, 2)),
         ];
         let golden: Vec<&str> = include_str!("../../testdata/rows/v1/channel.hex").lines().collect();
         assert_eq!(rows.iter().map(String::as_str).collect::<Vec<_>>(), golden);
-        assert_eq!(ChanRow::decode(&chan.encode()).expect("own row"), chan);
-        let silent = JournalItem { senders: Vec::new(), ..item() };
-        assert_eq!(decode_journal(&unhex(&rows[1])).expect("a row of version 1"), [silent]);
+        assert_eq!(ChannelRow::decode(&channel.encode()).expect("own row"), channel);
+        let without_senders = JournalItem { sender_conns: Vec::new(), ..item() };
+        assert_eq!(decode_journal(&unhex(&rows[1])).expect("a row of version 1"), [without_senders]);
         assert_eq!(CursorsRow::decode(&cursors().encode()).expect("own row"), cursors());
         assert_eq!(decode_number(&encode_number(17)).expect("own row"), 17);
-        assert_eq!(decode_place(&encode_place(1, 2)).expect("own row"), (1, 2));
+        assert_eq!(decode_location(&encode_location(1, 2)).expect("own row"), (1, 2));
     }
 
     #[test]
     fn golden_rows_of_retention_v1() {
-        let newest = NewestRow { upto: 9, newest: vec![(5, 7), (513, 9)] };
+        let summary = JournalSummaryRow { upto: 9, newest: vec![(5, 7), (513, 9)] };
         let golden: Vec<&str> = include_str!("../../testdata/rows/v1/retention.hex").lines().collect();
-        assert_eq!([hex(&newest.encode()), hex(&Gone::Deleted(99).encode())], *golden);
-        assert_eq!(NewestRow::decode(&newest.encode()).expect("own row"), newest);
-        assert_eq!(Gone::decode(&Gone::Deleted(99).encode()).expect("own row"), Gone::Deleted(99));
-        assert!(NewestRow::decode(&[1, 2]).is_err() && Gone::decode(&[1]).is_err());
+        assert_eq!([hex(&summary.encode()), hex(&Tombstone::Deleted(99).encode())], *golden);
+        assert_eq!(JournalSummaryRow::decode(&summary.encode()).expect("own row"), summary);
+        assert_eq!(Tombstone::decode(&Tombstone::Deleted(99).encode()).expect("own row"), Tombstone::Deleted(99));
+        assert!(JournalSummaryRow::decode(&[1, 2]).is_err() && Tombstone::decode(&[1]).is_err());
     }
 
     #[test]
     fn golden_rows_of_imports_v2() {
-        let claimed = ChanRow { claimed: true, gone_seq: 2, senders: Some(Senders::default()), ..chan() };
+        let claimed = ChannelRow { claimed: true, last_tombstone_seq: 2, senders: Some(RecentSenders::default()), ..channel_row() };
         let golden: Vec<&str> = include_str!("../../testdata/rows/v2/import.hex").lines().collect();
-        assert_eq!([hex(&claimed.encode()), hex(&Gone::Skipped(7).encode())], *golden);
-        assert_eq!(ChanRow::decode(&claimed.encode()).expect("own row"), claimed);
-        assert_eq!(Gone::decode(&Gone::Skipped(7).encode()).expect("own row"), Gone::Skipped(7));
-        assert_eq!((Gone::Skipped(7).seqs(10), Gone::Deleted(5).seqs(10)), (4..11, 10..11));
+        assert_eq!([hex(&claimed.encode()), hex(&Tombstone::Skipped(7).encode())], *golden);
+        assert_eq!(ChannelRow::decode(&claimed.encode()).expect("own row"), claimed);
+        assert_eq!(Tombstone::decode(&Tombstone::Skipped(7).encode()).expect("own row"), Tombstone::Skipped(7));
+        assert_eq!((Tombstone::Skipped(7).seqs(10), Tombstone::Deleted(5).seqs(10)), (4..11, 10..11));
     }
 
     fn unhex(text: &str) -> Vec<u8> {
@@ -442,22 +451,22 @@ mod tests {
         assert_eq!(decode_journal(&encode_journal(&[item()])).expect("own row"), [item()]);
     }
 
-    fn named_item() -> JournalItem {
-        JournalItem { kind: 11, id: "ann@bot".into(), named: vec!["bot".into(), "".into()], ..item() }
+    fn item_with_external_ids() -> JournalItem {
+        JournalItem { channel_type: 11, channel_id: "ann@bot".into(), external_ids: vec!["bot".into(), "".into()], ..item() }
     }
 
     #[test]
     fn golden_journal_v3() {
-        let items = [item(), named_item()];
+        let items = [item(), item_with_external_ids()];
         assert_eq!(hex(&encode_journal(&items)), include_str!("../../testdata/rows/v3/journal.hex").trim());
         assert_eq!(decode_journal(&encode_journal(&items)).expect("own row"), items);
     }
 
     #[test]
-    fn foreign_bytes_are_errors() {
-        for row in [encode_journal(&[item()]), encode_journal(&[named_item()])] {
-            for cut in 0..row.len() {
-                assert!(decode_journal(&row[..cut]).is_err());
+    fn rejects_truncated_rows_and_unknown_versions() {
+        for row in [encode_journal(&[item()]), encode_journal(&[item_with_external_ids()])] {
+            for len in 0..row.len() {
+                assert!(decode_journal(&row[..len]).is_err());
             }
             for version in [0, 4] {
                 let mut other = row.to_vec();
@@ -465,6 +474,6 @@ mod tests {
                 assert!(decode_journal(&other).is_err());
             }
         }
-        assert!(ChanRow::decode(b"").is_err() && CursorsRow::decode(&[1, 2]).is_err() && decode_place(&[0; 17]).is_err());
+        assert!(ChannelRow::decode(b"").is_err() && CursorsRow::decode(&[1, 2]).is_err() && decode_location(&[0; 17]).is_err());
     }
 }

@@ -9,10 +9,10 @@ use wk_store::StoreError;
 use wk_types::NodeId;
 
 use crate::node::IdentityError;
-use crate::node::members::has_left;
-use crate::node::restored::RestoreError;
-use crate::node::shards::GroupsError;
-use crate::node::vacant::VacantError;
+use crate::node::empty_folder::EmptyFolderError;
+use crate::node::members::removed_message;
+use crate::node::restore::RestoreError;
+use crate::node::shards::OpenGroupError;
 use crate::peer::join::JoinError;
 
 /// Reason why a node did not start. The message names the failed step, and `source` gives the cause.
@@ -26,7 +26,7 @@ pub enum OpenError {
     Restore(#[from] RestoreError),
     /// The data folder is empty, but another folder has data.
     #[error(transparent)]
-    Vacant(#[from] VacantError),
+    EmptyFolder(#[from] EmptyFolderError),
     #[error("open a database")]
     Store(#[source] wk_store::OpenError),
     /// The node could not join a cluster.
@@ -34,30 +34,30 @@ pub enum OpenError {
     Join(#[from] JoinError),
     /// The process was asked to stop while it waited for other nodes.
     #[error("asked to stop while it waited for other nodes")]
-    Left,
+    Cancelled,
     #[error("open cluster.addr {address} for other nodes")]
-    Port {
+    PeerPort {
         address: SocketAddr,
         #[source]
         source: io::Error,
     },
     /// The data belong to a cluster of several nodes, but the configuration names no cluster. The other daemons need these settings.
     #[error("this node belongs to a cluster of several: keep cluster.seed, cluster.initNodes or cluster.token in its configuration")]
-    Unnamed,
+    MissingPeerConfig,
     /// The data of this node belong to a different cluster than the node at `cluster.seed`.
     #[error(
         "the node at cluster.seed {seed} belongs to another cluster than the data in {}. To join that cluster, start with an empty data folder. To serve \
          these data alone, remove cluster.seed",
         folder.display()
     )]
-    Elsewhere {
+    ForeignSeed {
         /// Address of the node that belongs to the other cluster.
         seed: String,
         folder: PathBuf,
     },
     /// An operator has removed this node from the cluster.
-    #[error("{}", has_left(*node))]
-    TakenOut {
+    #[error("{}", removed_message(*node))]
+    NodeRemoved {
         /// This node.
         node: NodeId,
     },
@@ -65,39 +65,39 @@ pub enum OpenError {
     Read(#[source] StoreError),
     /// The system refused to start a thread.
     #[error("start threads")]
-    Threads(#[source] io::Error),
+    SpawnThreads(#[source] io::Error),
     /// A blocking step ended without a result.
     #[error("open the databases")]
-    Thread(#[source] tokio::task::JoinError),
+    BlockingTask(#[source] tokio::task::JoinError),
     #[error("start consensus")]
     Raft(#[source] wk_raft::OpenError),
     #[error(transparent)]
-    Groups(#[from] GroupsError),
+    Groups(#[from] OpenGroupError),
     #[error("bootstrap the cluster")]
     Bootstrap(#[source] ProposeError),
     /// `cluster.slotGroupCount` differs from the stored value, which cannot change after bootstrap.
-    #[error("cluster.slotGroupCount is {wanted}, but the data in {} was made with {found}: it is fixed at bootstrap, set it back to {found}", folder.display())]
-    SlotGroups {
+    #[error("cluster.slotGroupCount is {configured}, but the data in {} was made with {found}: it is fixed at bootstrap, set it back to {found}", folder.display())]
+    SlotGroupCount {
         /// Value in the configuration.
-        wanted: u16,
+        configured: u16,
         /// Value in the data.
         found: u16,
         folder: PathBuf,
     },
     /// The data were written by a newer program.
-    #[error("the cluster uses features of version {found}, this program knows {known}: upgrade the node")]
-    Features {
+    #[error("the cluster uses features of version {found}, this program knows {supported}: upgrade the node")]
+    UnsupportedFeatures {
         /// Version in use.
         found: u32,
         /// Newest version that this program knows.
-        known: u32,
+        supported: u32,
     },
     /// The identity file and the databases belong to different clusters.
-    #[error("identity file says cluster {file}, the databases say {state}: a folder was mixed up")]
-    MixedUp {
+    #[error("identity file says cluster {in_identity}, the databases say {in_database}: a folder was mixed up")]
+    ClusterIdMismatch {
         /// In the identity file.
-        file: String,
+        in_identity: String,
         /// In the node group.
-        state: String,
+        in_database: String,
     },
 }

@@ -14,7 +14,7 @@ const LEASE_MS: i64 = ID_LEASE.as_secs().cast_signed() * 1000;
 /// COMPAT: the last row belongs to no lane. Earlier releases used it for the time up to which they had reserved ids.
 const ROWS: usize = LANES + 1;
 /// Size of a stored table: its ceiling, then the owner and the end of each row. Unit: bytes.
-const BYTES: usize = 8 + ROWS * 16;
+const TABLE_BYTES: usize = 8 + ROWS * 16;
 
 /// A lane with its last owner. Times from `end_ms` on were never leased. Unit: ms since 1970.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -25,13 +25,13 @@ struct Lane {
 
 /// Request of a process for a lease.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Wish {
+pub struct LeaseRequest {
     /// Incarnation of the process, not 0.
     pub owner: Incarnation,
     /// 0 or 1: prefers even or odd lanes.
-    pub side: usize,
+    pub parity: usize,
     /// Newest id that the process has created. 0: none.
-    pub last: MessageId,
+    pub last_id: MessageId,
 }
 
 /// The lanes of a node.
@@ -51,8 +51,8 @@ impl Lanes {
     /// The table has the wrong size.
     pub fn load(node: NodeId, ceiling_ms: u64, table: Option<&[u8]>) -> Result<Self, StoreError> {
         if let Some(mut table) = table {
-            if table.len() != BYTES {
-                return Err(StoreError::Shape { what: "lanes of message ids" });
+            if table.len() != TABLE_BYTES {
+                return Err(StoreError::Malformed { what: "lanes of message ids" });
             }
             if table.get_u64() == ceiling_ms {
                 let rows = std::array::from_fn(|_| Lane { owner: table.get_u64(), end_ms: table.get_i64() });
@@ -76,7 +76,7 @@ impl Lanes {
 
     /// Encodes the table for the database.
     pub fn encode(&self) -> Vec<u8> {
-        let mut table = Vec::with_capacity(BYTES);
+        let mut table = Vec::with_capacity(TABLE_BYTES);
         table.put_u64(self.ceiling_ms());
         for row in &self.rows {
             table.put_u64(row.owner);
@@ -85,39 +85,39 @@ impl Lanes {
         table
     }
 
-    /// Makes new ids larger than `newest`, an id that another node has created.
-    pub fn begin_above(&mut self, newest: MessageId) {
-        self.newest_ms = self.newest_ms.max(time_ms(newest) + 1);
+    /// Makes new ids larger than `newest_id`, an id that another node has created.
+    pub fn begin_above(&mut self, newest_id: MessageId) {
+        self.newest_ms = self.newest_ms.max(time_ms(newest_id) + 1);
     }
 
     /// Leases a lane to a process, or renews its lease. The table must be stored before the process gets the lease.
-    pub fn lease(&mut self, wish: Wish, now_ms: i64) -> IdLease {
-        let own = self.rows.iter().take(LANES).position(|row| row.owner == wish.owner);
-        if let Some(row) = own.and_then(|lane| self.rows.get(lane)) {
-            self.newest_ms = self.newest_ms.max(time_ms(wish.last).min(row.end_ms));
+    pub fn lease(&mut self, request: LeaseRequest, now_ms: i64) -> IdLease {
+        let owned_lane = self.rows.iter().take(LANES).position(|row| row.owner == request.owner);
+        if let Some(row) = owned_lane.and_then(|lane| self.rows.get(lane)) {
+            self.newest_ms = self.newest_ms.max(time_ms(request.last_id).min(row.end_ms));
         }
-        let mut from_ms = self.from(now_ms);
-        let lane = own.unwrap_or_else(|| self.free(wish.side, from_ms));
+        let mut from_ms = self.lease_start_ms(now_ms);
+        let lane = owned_lane.unwrap_or_else(|| self.pick_free_lane(request.parity, from_ms));
         let row = &mut self.rows[lane];
-        if own.is_none() {
+        if owned_lane.is_none() {
             from_ms = from_ms.max(row.end_ms);
         }
-        *row = Lane { owner: wish.owner, end_ms: row.end_ms.max(from_ms + LEASE_MS) };
+        *row = Lane { owner: request.owner, end_ms: row.end_ms.max(from_ms + LEASE_MS) };
         self.newest_ms = self.newest_ms.max(from_ms);
         IdLease { first: first_id(from_ms, self.node, lane), end: first_id(row.end_ms, NodeId(0), 0) }
     }
 
     /// Time from which new ids may be leased.
-    fn from(&self, now_ms: i64) -> i64 {
-        let (first, last) = (EPOCH_MS.cast_signed(), (EPOCH_MS + SPAN_MS).cast_signed());
+    fn lease_start_ms(&self, now_ms: i64) -> i64 {
+        let (min_ms, max_ms) = (EPOCH_MS.cast_signed(), (EPOCH_MS + SPAN_MS).cast_signed());
         // The clock is ignored if its time is outside the range of ids.
-        (if now_ms < last { now_ms } else { first }).max(first).max(self.newest_ms)
+        (if now_ms < max_ms { now_ms } else { min_ms }).max(min_ms).max(self.newest_ms)
     }
 
     /// Returns a lane whose lease has ended by `from_ms`. If there is none, returns the lane whose lease ends first.
-    fn free(&self, side: usize, from_ms: i64) -> usize {
-        let order = |(lane, row): &(usize, &Lane)| (Some(row.end_ms).filter(|end| *end > from_ms), lane % 2 != side);
-        self.rows.iter().take(LANES).enumerate().min_by_key(order).map_or(0, |(lane, _)| lane)
+    fn pick_free_lane(&self, parity: usize, from_ms: i64) -> usize {
+        let preference = |(lane, row): &(usize, &Lane)| (Some(row.end_ms).filter(|end| *end > from_ms), lane % 2 != parity);
+        self.rows.iter().take(LANES).enumerate().min_by_key(preference).map_or(0, |(lane, _)| lane)
     }
 }
 

@@ -9,8 +9,8 @@ use wk_rpc::clock::unix_ms;
 use wk_store::{Durability, GroupId, LogBackend, LogItem, LogWrite, LogWriter, MetaTag, StoreError};
 use wk_types::{IdLease, MessageId, NodeId};
 
-use super::lanes::{Lanes, Wish};
-use super::lost;
+use super::lanes::{Lanes, LeaseRequest};
+use super::recovery;
 use crate::error::Refusal;
 
 /// Leases message ids. Clones share the lanes.
@@ -28,7 +28,7 @@ impl IdService {
     /// # Errors
     /// The table cannot be read.
     pub fn open(node: NodeId, writer: LogWriter, backend: &dyn LogBackend) -> Result<Self, StoreError> {
-        let lanes = Lanes::load(node, lost::ceiling_ms(backend)?, backend.meta(GroupId(0), MetaTag::IdLanes)?.as_deref())?;
+        let lanes = Lanes::load(node, recovery::read_ceiling_ms(backend)?, backend.meta(GroupId(0), MetaTag::IdLanes)?.as_deref())?;
         Ok(Self { lanes: Arc::new(Mutex::new(lanes)), writer })
     }
 
@@ -38,9 +38,9 @@ impl IdService {
         self.lanes.blocking_lock().ceiling_ms()
     }
 
-    /// Makes new ids larger than `newest`, an id that another node has created.
-    pub async fn begin_above(&self, newest: MessageId) {
-        self.lanes.lock().await.begin_above(newest);
+    /// Makes new ids larger than `newest_id`, an id that another node has created.
+    pub async fn begin_above(&self, newest_id: MessageId) {
+        self.lanes.lock().await.begin_above(newest_id);
     }
 
     /// Gives a lease to a process.
@@ -55,24 +55,24 @@ impl IdService {
             return Err(Refusal::rejected("the lease has no owner"));
         }
         let mut lanes = self.lanes.lock().await;
-        let wish = Wish { owner: request.owner, side: usize::from(request.side == 1), last: request.last };
-        let IdLease { first, end } = lanes.lease(wish, unix_ms());
+        let lease_request = LeaseRequest { owner: request.owner, parity: usize::from(request.side == 1), last_id: request.last };
+        let IdLease { first, end } = lanes.lease(lease_request, unix_ms());
         self.store(&lanes).await?;
         Ok(pb::AllocIdsReply { lease: Some(pb::IdLease { first, end }) })
     }
 
     /// Stores the table, and returns when it is synced to disk.
     async fn store(&self, lanes: &Lanes) -> Result<(), Refusal> {
-        let (done, written) = oneshot::channel();
+        let (on_done, result_rx) = oneshot::channel();
         let mut write = LogWrite::new(GroupId(0), Durability::Synced);
         write.meta.push((MetaTag::IdCeiling, Bytes::copy_from_slice(&lanes.ceiling_ms().to_be_bytes())));
         write.meta.push((MetaTag::IdLanes, lanes.encode().into()));
-        let done = Box::new(move |result: Result<(), StoreError>| {
+        let on_done = Box::new(move |result: Result<(), StoreError>| {
             // The error is ignored: it means that the caller is gone, and the table is stored anyway.
-            let _gone = done.send(result.is_ok());
+            let _ignored = on_done.send(result.is_ok());
         });
-        self.writer.submit(LogItem { write, done: Some(done) }).await.map_err(|_| Refusal::not_ready("log writer is stopped"))?;
-        match written.await {
+        self.writer.submit(LogItem { write, done: Some(on_done) }).await.map_err(|_| Refusal::not_ready("log writer is stopped"))?;
+        match result_rx.await {
             Ok(true) => Ok(()),
             _ => Err(Refusal::not_ready("log writer is stopped")),
         }

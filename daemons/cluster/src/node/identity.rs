@@ -11,10 +11,10 @@ use crate::files::replace;
 
 const LOCK_FILE: &str = "lock";
 const IDENTITY_FILE: &str = "identity";
-const HEAD: &str = "wukongim cluster identity 1";
+const HEADER: &str = "wukongim cluster identity 1";
 /// First line in the file of a node that has joined a cluster. Releases without cluster support refuse such a file, instead of creating a cluster of
 /// their own.
-const JOINED_HEAD: &str = "wukongim cluster identity 2";
+const JOINED_HEADER: &str = "wukongim cluster identity 2";
 
 /// A data folder cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -27,14 +27,14 @@ pub enum IdentityError {
         holder: String,
     },
     /// The folder belongs to another node.
-    #[error("data folder {} belongs to node {found}, cluster.nodeId is {wanted}: use that node id or another folder", path.display())]
-    Foreign {
+    #[error("data folder {} belongs to node {found}, cluster.nodeId is {expected}: use that node id or another folder", path.display())]
+    WrongNode {
         /// The folder.
         path: PathBuf,
         /// Node id in the identity file.
         found: NodeId,
         /// Node id of the configuration.
-        wanted: NodeId,
+        expected: NodeId,
     },
     /// The identity file is damaged or of another version.
     #[error("identity file {} is not readable", path.display())]
@@ -49,18 +49,18 @@ pub enum IdentityError {
         path: PathBuf,
     },
     /// A file operation failed.
-    #[error("{step} {}", path.display())]
+    #[error("{operation} {}", path.display())]
     Io {
-        step: &'static str,
+        operation: &'static str,
         path: PathBuf,
         #[source]
         source: io::Error,
     },
 }
 
-fn io_at(step: &'static str, path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
+fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
     let path = path.to_owned();
-    move |source| IdentityError::Io { step, path, source }
+    move |source| IdentityError::Io { operation, path, source }
 }
 
 /// Lock on the data folder. It is held until this value is dropped or the process ends.
@@ -74,14 +74,14 @@ impl DataLock {
     ///
     /// # Errors
     /// [`IdentityError::Locked`] with the process that holds the lock, [`IdentityError::Io`].
-    pub fn take(folder: &Path) -> Result<Self, IdentityError> {
-        fs::create_dir_all(folder).map_err(io_at("create folder", folder))?;
+    pub fn acquire(folder: &Path) -> Result<Self, IdentityError> {
+        fs::create_dir_all(folder).map_err(io_error("create folder", folder))?;
         let path = folder.join(LOCK_FILE);
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path).map_err(io_at("open", &path))?;
+        let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path).map_err(io_error("open", &path))?;
         match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             Ok(mut file) => {
                 let pid = std::process::id();
-                file.set_len(0).and_then(|()| file.rewind()).and_then(|()| writeln!(file, "{pid}")).map_err(io_at("write", &path))?;
+                file.set_len(0).and_then(|()| file.rewind()).and_then(|()| writeln!(file, "{pid}")).map_err(io_error("write", &path))?;
                 Ok(Self { _file: file })
             }
             Err((mut file, nix::errno::Errno::EWOULDBLOCK)) => {
@@ -92,7 +92,7 @@ impl DataLock {
                 };
                 Err(IdentityError::Locked { path: folder.to_owned(), holder })
             }
-            Err((_, errno)) => Err(IdentityError::Io { step: "lock", path, source: errno.into() }),
+            Err((_, errno)) => Err(IdentityError::Io { operation: "lock", path, source: errno.into() }),
         }
     }
 }
@@ -101,7 +101,7 @@ impl DataLock {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
     /// Random id, made at bootstrap and equal on all nodes of a cluster. 32 hex digits.
-    pub cluster: String,
+    pub cluster_id: String,
     pub node: NodeId,
     /// Always 1.
     pub incarnation: u32,
@@ -119,22 +119,22 @@ impl Identity {
                 if identity.node == node {
                     return Ok(identity);
                 }
-                Err(IdentityError::Foreign { path: folder.to_owned(), found: identity.node, wanted: node })
+                Err(IdentityError::WrongNode { path: folder.to_owned(), found: identity.node, expected: node })
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound && has_data => Err(IdentityError::Missing { path: folder.to_owned() }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let mut random = [0; 16];
                 getrandom::fill(&mut random).map_err(|_| IdentityError::Io {
-                    step: "read random bytes for",
+                    operation: "read random bytes for",
                     path: path.clone(),
                     source: io::ErrorKind::Other.into(),
                 })?;
-                let cluster = random.iter().map(|byte| format!("{byte:02x}")).collect();
-                let identity = Self { cluster, node, incarnation: 1, joined: false };
+                let cluster_id = random.iter().map(|byte| format!("{byte:02x}")).collect();
+                let identity = Self { cluster_id, node, incarnation: 1, joined: false };
                 identity.write(folder)?;
                 Ok(identity)
             }
-            Err(error) => Err(io_at("read", &path)(error)),
+            Err(error) => Err(io_error("read", &path)(error)),
         }
     }
 
@@ -147,31 +147,31 @@ impl Identity {
     ///
     /// # Errors
     /// [`IdentityError::Io`].
-    pub fn join(folder: &Path, node: NodeId, cluster: &str) -> Result<Self, IdentityError> {
-        let identity = Self { cluster: cluster.to_owned(), node, incarnation: 1, joined: true };
+    pub fn create_joined(folder: &Path, node: NodeId, cluster_id: &str) -> Result<Self, IdentityError> {
+        let identity = Self { cluster_id: cluster_id.to_owned(), node, incarnation: 1, joined: true };
         identity.write(folder)?;
         Ok(identity)
     }
 
     fn write(&self, folder: &Path) -> Result<(), IdentityError> {
         let path = folder.join(IDENTITY_FILE);
-        let head = if self.joined { JOINED_HEAD } else { HEAD };
-        let text = format!("{head}\ncluster {}\nnode {}\nincarnation {}\n", self.cluster, self.node, self.incarnation);
-        replace(&path, &text).map_err(io_at("write", &path))
+        let header = if self.joined { JOINED_HEADER } else { HEADER };
+        let text = format!("{header}\ncluster {}\nnode {}\nincarnation {}\n", self.cluster_id, self.node, self.incarnation);
+        replace(&path, &text).map_err(io_error("write", &path))
     }
 
     fn parse(text: &str) -> Option<Self> {
         let mut lines = text.lines();
         let joined = match lines.next()? {
-            HEAD => false,
-            JOINED_HEAD => true,
+            HEADER => false,
+            JOINED_HEADER => true,
             _ => return None,
         };
-        let cluster = lines.next()?.strip_prefix("cluster ")?.to_owned();
+        let cluster_id = lines.next()?.strip_prefix("cluster ")?.to_owned();
         let node = NodeId(lines.next()?.strip_prefix("node ")?.parse().ok()?);
         let incarnation = lines.next()?.strip_prefix("incarnation ")?.parse().ok()?;
-        let hex = cluster.len() == 32 && cluster.bytes().all(|byte| byte.is_ascii_hexdigit());
-        hex.then_some(Self { cluster, node, incarnation, joined })
+        let is_valid_id = cluster_id.len() == 32 && cluster_id.bytes().all(|byte| byte.is_ascii_hexdigit());
+        is_valid_id.then_some(Self { cluster_id, node, incarnation, joined })
     }
 }
 
@@ -180,13 +180,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identity_stays_and_foreign_folders_are_refused() {
+    fn identity_persists_and_foreign_folders_are_refused() {
         let folder = tempfile::tempdir().unwrap();
         let first = Identity::load_or_create(folder.path(), NodeId(7), false).unwrap();
         assert_eq!(Identity::load_or_create(folder.path(), NodeId(7), true).unwrap(), first);
         let error = Identity::load_or_create(folder.path(), NodeId(8), true).unwrap_err();
-        assert!(matches!(error, IdentityError::Foreign { found: NodeId(7), wanted: NodeId(8), .. }));
-        let joined = Identity::join(folder.path(), NodeId(7), &first.cluster).unwrap();
+        assert!(matches!(error, IdentityError::WrongNode { found: NodeId(7), expected: NodeId(8), .. }));
+        let joined = Identity::create_joined(folder.path(), NodeId(7), &first.cluster_id).unwrap();
         assert_eq!(Identity::load_or_create(folder.path(), NodeId(7), true).unwrap(), joined);
         assert_ne!(joined, first);
         fs::write(folder.path().join(IDENTITY_FILE), "x").unwrap();
@@ -196,12 +196,12 @@ mod tests {
     }
 
     #[test]
-    fn a_second_holder_is_told_who_the_first_is() {
+    fn lock_error_names_the_holder_pid() {
         let folder = tempfile::tempdir().unwrap();
-        let lock = DataLock::take(folder.path()).unwrap();
-        let error = DataLock::take(folder.path()).unwrap_err();
+        let lock = DataLock::acquire(folder.path()).unwrap();
+        let error = DataLock::acquire(folder.path()).unwrap_err();
         assert!(error.to_string().contains(&std::process::id().to_string()), "{error}");
         drop(lock);
-        DataLock::take(folder.path()).unwrap();
+        DataLock::acquire(folder.path()).unwrap();
     }
 }

@@ -1,7 +1,7 @@
 //! Members of the cluster, stored in the node group since the first join.
 //!
 //! While there is only one node, the list is empty. The first member has created the cluster. It is the *serving node*, which does the work for the
-//! whole cluster, until another node takes over ([`super::takeover`]). The other members keep replicas.
+//! whole cluster, until another node takes over ([`super::failover`]). The other members keep replicas.
 //!
 //! Commands about members have version 3 and enable a feature. So a release without cluster support refuses such data.
 
@@ -16,13 +16,13 @@ use super::NODE_GROUP;
 /// Version of commands about members.
 pub(super) const VERSION: u8 = 3;
 const KIND_JOIN: u8 = 3;
-const KIND_JOINED: u8 = 4;
-const KIND_SERVE: u8 = 5;
-const KIND_LOSE: u8 = 6;
+const KIND_SYNCED: u8 = 4;
+const KIND_SET_SERVING: u8 = 5;
+const KIND_LOSE_SESSIONS: u8 = 6;
 const KIND_DRAIN: u8 = 8;
 const KIND_LEAVE: u8 = 9;
 /// Row version of an earlier release, in which the first member always served.
-const ROW_VERSION_FIRST: u8 = 1;
+const ROW_VERSION_V1: u8 = 1;
 const ROW_VERSION: u8 = 2;
 
 /// A node of the cluster.
@@ -32,13 +32,13 @@ pub struct Member {
     /// Address for the other nodes: `host:port`.
     pub address: Box<str>,
     /// Random number that the node wrote to its folder before it joined. 0: the node that created the cluster.
-    pub born: u64,
+    pub join_nonce: u64,
     /// The node has finished copying all groups after it joined.
-    pub whole: bool,
+    pub is_synced: bool,
     /// An operator does not want this node to serve.
     pub drained: bool,
     /// How often the clients of this node were declared lost. Clients that connected before have missed messages, and must reconnect.
-    pub losses: u32,
+    pub session_losses: u32,
 }
 
 /// All members, in the order in which they joined.
@@ -46,37 +46,37 @@ pub struct Member {
 pub struct Members {
     list: Vec<Member>,
     /// The serving node.
-    home: Option<NodeId>,
-    /// Number of takeovers so far. It also numbers the current *turn*: the period in which one node serves.
-    turn: u64,
+    serving_node: Option<NodeId>,
+    /// Number of failovers so far. It also numbers the current serving term: the period in which one node serves.
+    serving_term: u64,
     /// Ids of removed nodes. They are never used again, because a new node with such an id would not know which votes and entries the old one had
     /// confirmed.
-    gone: Vec<NodeId>,
+    removed_ids: Vec<NodeId>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
+pub enum MemberChange {
     /// Lets a node join. If the list is empty, `first` is added before it.
     Join {
         /// The node that created the cluster.
-        first: Member,
+        founder: Member,
         /// The new node.
-        new: Member,
+        joiner: Member,
     },
     /// The node has a replica of every group.
-    Joined(NodeId),
-    /// The node serves from now on. `turn` must be the current turn plus one.
-    Serve {
+    Synced(NodeId),
+    /// The node serves from now on. `serving_term` must be the current one plus one.
+    SetServing {
         node: NodeId,
-        turn: u64,
+        serving_term: u64,
         /// The previous node has handed over its work, so its clients have missed nothing.
-        handed: bool,
+        graceful: bool,
     },
     /// The clients of this node are declared lost.
-    Lose {
+    LoseSessions {
         node: NodeId,
-        /// New value of [`Member::losses`].
-        losses: u32,
+        /// New value of [`Member::session_losses`].
+        session_losses: u32,
     },
     /// An operator forbids a node to serve, or allows it again.
     Drain {
@@ -91,8 +91,8 @@ pub enum Change {
 
 /// Number of voters in a cluster with this many members. With two members only one votes: if both had to agree, the cluster would stop when either of
 /// them fails.
-const fn votes(members: usize) -> usize {
-    match members {
+const fn voter_count(member_count: usize) -> usize {
+    match member_count {
         0..=2 => 1,
         3 | 4 => 3,
         _ => 5,
@@ -100,15 +100,18 @@ const fn votes(members: usize) -> usize {
 }
 
 /// Message for the operator of a removed node.
-pub fn has_left(node: NodeId) -> String {
+pub fn removed_message(node: NodeId) -> String {
     format!("node {node} is no member any more: stop it, or let it come back with an empty data folder and a new cluster.nodeId")
 }
 
 impl Members {
     /// Reads the members from the database. The list is empty if there are no other nodes.
-    pub fn stored(db: &DataDb) -> Result<Self, StoreError> {
+    pub fn load(db: &DataDb) -> Result<Self, StoreError> {
         let row = db.get(Cf::Sys, sys(SysKind::Members, NODE_GROUP))?;
-        row.map_or_else(|| Ok(Self::default()), |row| Self::decode(&row).map_err(|_| StoreError::Shape { what: "members of the cluster" }))
+        row.map_or_else(
+            || Ok(Self::default()),
+            |row| Self::decode(&row).map_err(|_| StoreError::Malformed { what: "members of the cluster" }),
+        )
     }
 
     pub fn list(&self) -> &[Member] {
@@ -120,107 +123,108 @@ impl Members {
     }
 
     /// The serving node. `None`: there are no other nodes.
-    pub fn home(&self) -> Option<NodeId> {
-        self.home
+    pub fn serving_node(&self) -> Option<NodeId> {
+        self.serving_node
     }
 
-    /// Number of the current turn. It increases with each takeover.
-    pub fn turn(&self) -> u64 {
-        self.turn
+    /// Increases with each failover.
+    pub fn serving_term(&self) -> u64 {
+        self.serving_term
     }
 
     /// Members that vote in each group, ascending. Only members with full replicas vote, and the serving node always does.
     pub fn voters(&self) -> Vec<NodeId> {
-        let mut voters: Vec<NodeId> = self.list.iter().filter(|member| member.whole).map(|member| member.id).collect();
-        voters.sort_by_key(|id| Some(*id) != self.home);
-        voters.truncate(votes(voters.len()));
+        let mut voters: Vec<NodeId> = self.list.iter().filter(|member| member.is_synced).map(|member| member.id).collect();
+        voters.sort_by_key(|id| Some(*id) != self.serving_node);
+        voters.truncate(voter_count(voters.len()));
         voters.sort_unstable();
         voters
     }
 
     /// Whether a node was removed from the cluster.
-    pub fn has_left(&self, id: NodeId) -> bool {
-        self.gone.contains(&id)
+    pub fn is_removed(&self, id: NodeId) -> bool {
+        self.removed_ids.contains(&id)
     }
 
     /// Whether a node may join with this id: it is a member that joins again, or the id was never used.
-    pub fn admits(&self, id: NodeId, born: u64) -> bool {
-        !self.gone.contains(&id) && self.get(id).is_none_or(|member| member.born == born && born != 0)
+    pub fn can_join(&self, id: NodeId, join_nonce: u64) -> bool {
+        !self.removed_ids.contains(&id) && self.get(id).is_none_or(|member| member.join_nonce == join_nonce && join_nonce != 0)
     }
 
     /// Next node id that was never used.
     #[must_use]
-    pub fn free(&self) -> Option<NodeId> {
+    pub fn next_free_id(&self) -> Option<NodeId> {
         let last = self.list.iter().map(|member| member.id).max().unwrap_or(NodeId(1));
-        let numbers = (last.0 + 1..=1023).chain(1..=last.0).map(NodeId);
-        let mut free = numbers.filter(|id| self.get(*id).is_none() && !self.gone.contains(id));
-        free.next()
+        let candidates = (last.0 + 1..=1023).chain(1..=last.0).map(NodeId);
+        let mut unused = candidates.filter(|id| self.get(*id).is_none() && !self.removed_ids.contains(id));
+        unused.next()
     }
 
     /// Applies a change. Returns false if it is invalid or was applied before; then nothing changes.
-    pub fn apply(&mut self, change: Change) -> bool {
+    pub fn apply(&mut self, change: MemberChange) -> bool {
         match change {
-            Change::Join { first, new } => {
-                let known = self.get(new.id).is_some() || new.id == first.id;
-                if known || !self.admits(new.id, new.born) {
+            MemberChange::Join { founder, joiner } => {
+                let is_known = self.get(joiner.id).is_some() || joiner.id == founder.id;
+                if is_known || !self.can_join(joiner.id, joiner.join_nonce) {
                     return false;
                 }
                 if self.list.is_empty() {
-                    self.home = Some(first.id);
-                    self.list.push(Member { whole: true, born: 0, ..first });
+                    self.serving_node = Some(founder.id);
+                    self.list.push(Member { is_synced: true, join_nonce: 0, ..founder });
                 }
-                self.list.push(Member { whole: false, ..new });
+                self.list.push(Member { is_synced: false, ..joiner });
                 true
             }
-            Change::Joined(id) => {
-                let member = self.list.iter_mut().find(|member| member.id == id && !member.whole);
-                member.map(|member| member.whole = true).is_some()
+            MemberChange::Synced(id) => {
+                let member = self.list.iter_mut().find(|member| member.id == id && !member.is_synced);
+                member.map(|member| member.is_synced = true).is_some()
             }
-            Change::Serve { node, turn, handed } => {
-                let serves = turn == self.turn + 1 && self.home != Some(node) && self.get(node).is_some_and(|member| member.whole);
-                if serves {
+            MemberChange::SetServing { node, serving_term, graceful } => {
+                let is_valid = serving_term == self.serving_term + 1
+                    && self.serving_node != Some(node)
+                    && self.get(node).is_some_and(|member| member.is_synced);
+                if is_valid {
                     // Clients of the previous node may have missed messages.
-                    let before = self.list.iter_mut().filter(|member| Some(member.id) == self.home && !handed);
-                    before.for_each(|member| member.losses += 1);
-                    (self.home, self.turn) = (Some(node), turn);
+                    let previous = self.list.iter_mut().filter(|member| Some(member.id) == self.serving_node && !graceful);
+                    previous.for_each(|member| member.session_losses += 1);
+                    (self.serving_node, self.serving_term) = (Some(node), serving_term);
                 }
-                serves
+                is_valid
             }
-            Change::Lose { node, losses } => {
-                let mut others = self.list.iter_mut().filter(|member| Some(member.id) != self.home);
-                let member = others.find(|member| member.id == node && member.losses + 1 == losses);
-                member.map(|member| member.losses = losses).is_some()
+            MemberChange::LoseSessions { node, session_losses } => {
+                let mut others = self.list.iter_mut().filter(|member| Some(member.id) != self.serving_node);
+                let member = others.find(|member| member.id == node && member.session_losses + 1 == session_losses);
+                member.map(|member| member.session_losses = session_losses).is_some()
             }
-            Change::Drain { node, drained } => {
+            MemberChange::Drain { node, drained } => {
                 let member = self.list.iter_mut().find(|member| member.id == node && member.drained != drained);
                 member.map(|member| member.drained = drained).is_some()
             }
-            Change::Leave(id) => {
-                let leaves = self.get(id).is_some() && self.home() != Some(id);
-                if leaves {
+            MemberChange::Leave(id) => {
+                let can_leave = self.get(id).is_some() && self.serving_node() != Some(id);
+                if can_leave {
                     self.list.retain(|member| member.id != id);
-                    self.gone.push(id);
+                    self.removed_ids.push(id);
                 }
-                leaves
+                can_leave
             }
         }
     }
 
-    /// Encodes the database row.
-    pub fn row(&self) -> BytesMut {
+    pub fn encode_row(&self) -> BytesMut {
         let mut out = BytesMut::new();
         out.put_u8(ROW_VERSION);
-        out.put_u16_le(self.home.map_or(0, |home| home.0));
-        out.put_u64_le(self.turn);
+        out.put_u16_le(self.serving_node.map_or(0, |serving_node| serving_node.0));
+        out.put_u64_le(self.serving_term);
         // The length fits: there are at most 1,023 node ids.
         out.put_u16_le(u16::try_from(self.list.len()).unwrap_or(u16::MAX));
         for member in &self.list {
-            put(&mut out, member);
-            out.put_u8(u8::from(member.whole));
+            encode_member(&mut out, member);
+            out.put_u8(u8::from(member.is_synced));
             out.put_u8(u8::from(member.drained));
-            out.put_u32_le(member.losses);
+            out.put_u32_le(member.session_losses);
         }
-        for id in &self.gone {
+        for id in &self.removed_ids {
             out.put_u16_le(id.0);
         }
         out
@@ -229,76 +233,76 @@ impl Members {
     /// Decodes the database row.
     pub fn decode(row: &[u8]) -> Result<Self, DecodeError> {
         let mut r = Reader::new(row);
-        let has_turns = match r.u8("version")? {
-            ROW_VERSION_FIRST => false,
+        let has_terms = match r.u8("version")? {
+            ROW_VERSION_V1 => false,
             ROW_VERSION => true,
-            _ => return Err(DecodeError::Range("version")),
+            _ => return Err(DecodeError::OutOfRange("version")),
         };
         let mut members = Self::default();
-        if has_turns {
-            members.home = Some(NodeId(r.u16("node that serves")?)).filter(|home| home.0 != 0);
-            members.turn = r.u64("turn")?;
+        if has_terms {
+            members.serving_node = Some(NodeId(r.u16("node that serves")?)).filter(|serving_node| serving_node.0 != 0);
+            members.serving_term = r.u64("turn")?;
         }
         for _ in 0..r.u16("members")? {
-            let mut member = read(&mut r)?;
-            member.whole = r.u8("whole")? != 0;
-            if has_turns {
-                (member.drained, member.losses) = (r.u8("drained")? != 0, r.u32("losses")?);
+            let mut member = decode_member(&mut r)?;
+            member.is_synced = r.u8("whole")? != 0;
+            if has_terms {
+                (member.drained, member.session_losses) = (r.u8("drained")? != 0, r.u32("losses")?);
             }
             members.list.push(member);
         }
-        if !has_turns {
-            members.home = members.list.first().map(|member| member.id);
+        if !has_terms {
+            members.serving_node = members.list.first().map(|member| member.id);
         }
         while !r.is_empty() {
-            members.gone.push(NodeId(r.u16("number that is gone")?));
+            members.removed_ids.push(NodeId(r.u16("number that is gone")?));
         }
         Ok(members)
     }
 }
 
-fn put(out: &mut BytesMut, member: &Member) {
+fn encode_member(out: &mut BytesMut, member: &Member) {
     out.put_u16_le(member.id.0);
     put_text(out, &member.address);
-    out.put_u64_le(member.born);
+    out.put_u64_le(member.join_nonce);
 }
 
-fn read(r: &mut Reader<'_>) -> Result<Member, DecodeError> {
+fn decode_member(r: &mut Reader<'_>) -> Result<Member, DecodeError> {
     Ok(Member {
         id: NodeId(r.u16("node")?),
         address: r.text("address")?.into(),
-        born: r.u64("born")?,
-        whole: false,
+        join_nonce: r.u64("born")?,
+        is_synced: false,
         drained: false,
-        losses: 0,
+        session_losses: 0,
     })
 }
 
-impl Change {
+impl MemberChange {
     /// Encodes the command of the node group.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         out.put_u8(VERSION);
         match self {
-            Self::Join { first, new } => {
+            Self::Join { founder, joiner } => {
                 out.put_u8(KIND_JOIN);
-                put(&mut out, first);
-                put(&mut out, new);
+                encode_member(&mut out, founder);
+                encode_member(&mut out, joiner);
             }
-            Self::Joined(id) => {
-                out.put_u8(KIND_JOINED);
+            Self::Synced(id) => {
+                out.put_u8(KIND_SYNCED);
                 out.put_u16_le(id.0);
             }
-            Self::Serve { node, turn, handed } => {
-                out.put_u8(KIND_SERVE);
+            Self::SetServing { node, serving_term, graceful } => {
+                out.put_u8(KIND_SET_SERVING);
                 out.put_u16_le(node.0);
-                out.put_u64_le(*turn);
-                out.put_u8(u8::from(*handed));
+                out.put_u64_le(*serving_term);
+                out.put_u8(u8::from(*graceful));
             }
-            Self::Lose { node, losses } => {
-                out.put_u8(KIND_LOSE);
+            Self::LoseSessions { node, session_losses } => {
+                out.put_u8(KIND_LOSE_SESSIONS);
                 out.put_u16_le(node.0);
-                out.put_u32_le(*losses);
+                out.put_u32_le(*session_losses);
             }
             Self::Drain { node, drained } => {
                 out.put_u8(KIND_DRAIN);
@@ -317,10 +321,12 @@ impl Change {
     pub(super) fn decode(r: &mut Reader<'_>) -> Option<Self> {
         let id = |r: &mut Reader<'_>| r.u16("node").ok().map(NodeId);
         match r.u8("kind").ok()? {
-            KIND_JOIN => Some(Self::Join { first: read(r).ok()?, new: read(r).ok()? }),
-            KIND_JOINED => id(r).map(Self::Joined),
-            KIND_SERVE => Some(Self::Serve { node: id(r)?, turn: r.u64("turn").ok()?, handed: r.u8("handed over").ok()? != 0 }),
-            KIND_LOSE => Some(Self::Lose { node: id(r)?, losses: r.u32("losses").ok()? }),
+            KIND_JOIN => Some(Self::Join { founder: decode_member(r).ok()?, joiner: decode_member(r).ok()? }),
+            KIND_SYNCED => id(r).map(Self::Synced),
+            KIND_SET_SERVING => {
+                Some(Self::SetServing { node: id(r)?, serving_term: r.u64("turn").ok()?, graceful: r.u8("handed over").ok()? != 0 })
+            }
+            KIND_LOSE_SESSIONS => Some(Self::LoseSessions { node: id(r)?, session_losses: r.u32("losses").ok()? }),
             KIND_DRAIN => Some(Self::Drain { node: id(r)?, drained: r.u8("drained").ok()? != 0 }),
             KIND_LEAVE => id(r).map(Self::Leave),
             _ => None,
@@ -330,10 +336,10 @@ impl Change {
     /// Describes the change for operators.
     pub(super) fn describe(&self) -> String {
         match self {
-            Self::Join { new, .. } => format!("node {} joins from {}", new.id, new.address),
-            Self::Joined(id) => format!("node {id} has a copy of everything"),
-            Self::Serve { node, .. } => format!("node {node} serves"),
-            Self::Lose { node, .. } => format!("the others go on without the clients of node {node}"),
+            Self::Join { joiner, .. } => format!("node {} joins from {}", joiner.id, joiner.address),
+            Self::Synced(id) => format!("node {id} has a copy of everything"),
+            Self::SetServing { node, .. } => format!("node {node} serves"),
+            Self::LoseSessions { node, .. } => format!("the others go on without the clients of node {node}"),
             Self::Drain { node, drained: true } => format!("node {node} is not to serve"),
             Self::Drain { node, drained: false } => format!("node {node} may serve again"),
             Self::Leave(id) => format!("node {id} leaves"),
@@ -342,16 +348,20 @@ impl Change {
 }
 
 /// Lowest feature level that supports several nodes.
-pub(super) const FEATURES: u32 = features::NODES;
+pub(super) const MULTI_NODE_FEATURES: u32 = features::MULTI_NODE;
 
 #[cfg(test)]
 impl Members {
     /// Nodes 1 to `count`. Node 1 serves.
     pub(crate) fn sample(count: u16) -> Self {
-        let member = |id| Member { id: NodeId(id), address: "a:1".into(), born: 5, whole: false, drained: false, losses: 0 };
+        let member =
+            |id| Member { id: NodeId(id), address: "a:1".into(), join_nonce: 5, is_synced: false, drained: false, session_losses: 0 };
         let mut members = Self::default();
         for id in 2..=count {
-            assert!(members.apply(Change::Join { first: member(1), new: member(id) }) && members.apply(Change::Joined(NodeId(id))));
+            assert!(
+                members.apply(MemberChange::Join { founder: member(1), joiner: member(id) })
+                    && members.apply(MemberChange::Synced(NodeId(id)))
+            );
         }
         members
     }
@@ -365,64 +375,71 @@ mod tests {
         Member {
             id: NodeId(id),
             address: format!("10.0.0.{id}:11110").into(),
-            born: u64::from(id) * 100,
-            whole: false,
+            join_nonce: u64::from(id) * 100,
+            is_synced: false,
             drained: false,
-            losses: 0,
+            session_losses: 0,
         }
     }
 
-    fn join(id: u16) -> Change {
-        Change::Join { first: member(1), new: member(id) }
+    fn join(id: u16) -> MemberChange {
+        MemberChange::Join { founder: member(1), joiner: member(id) }
     }
 
     #[test]
-    fn one_node_grows_to_three_and_numbers_are_used_once() {
+    fn cluster_grows_to_three_and_ids_are_never_reused() {
         let mut members = Members::default();
-        assert_eq!((members.home(), members.voters()), (None, vec![]));
+        assert_eq!((members.serving_node(), members.voters()), (None, vec![]));
         assert!(!members.apply(join(1)), "the first one is there already");
         assert!(members.apply(join(2)) && !members.apply(join(2)));
-        assert_eq!((members.home(), members.voters()), (Some(NodeId(1)), vec![NodeId(1)]));
-        assert!(members.apply(Change::Joined(NodeId(2))) && !members.apply(Change::Joined(NodeId(2))));
+        assert_eq!((members.serving_node(), members.voters()), (Some(NodeId(1)), vec![NodeId(1)]));
+        assert!(members.apply(MemberChange::Synced(NodeId(2))) && !members.apply(MemberChange::Synced(NodeId(2))));
         assert_eq!(members.voters(), [NodeId(1)], "with two voters, both would be needed");
         assert!(members.apply(join(3)) && members.voters().len() == 1);
-        assert!(members.apply(Change::Joined(NodeId(3))));
+        assert!(members.apply(MemberChange::Synced(NodeId(3))));
         assert_eq!(members.voters(), [1, 2, 3].map(NodeId));
-        assert!(members.admits(NodeId(3), 300) && !members.admits(NodeId(3), 301) && !members.admits(NodeId(1), 0));
-        assert!(!members.apply(Change::Leave(NodeId(1))), "the serving node cannot leave");
-        assert!(members.apply(Change::Leave(NodeId(3))) && !members.apply(Change::Leave(NodeId(3))));
-        assert!(!members.admits(NodeId(3), 300) && !members.apply(join(3)));
-        assert!(members.has_left(NodeId(3)) && !members.has_left(NodeId(4)), "an unknown node has not left");
-        assert_eq!((members.voters(), members.free()), (vec![NodeId(1)], Some(NodeId(4))));
-        assert_eq!(Members::decode(&members.row()).unwrap(), members);
+        assert!(members.can_join(NodeId(3), 300) && !members.can_join(NodeId(3), 301) && !members.can_join(NodeId(1), 0));
+        assert!(!members.apply(MemberChange::Leave(NodeId(1))), "the serving node cannot leave");
+        assert!(members.apply(MemberChange::Leave(NodeId(3))) && !members.apply(MemberChange::Leave(NodeId(3))));
+        assert!(!members.can_join(NodeId(3), 300) && !members.apply(join(3)));
+        assert!(members.is_removed(NodeId(3)) && !members.is_removed(NodeId(4)), "an unknown node has not left");
+        assert_eq!((members.voters(), members.next_free_id()), (vec![NodeId(1)], Some(NodeId(4))));
+        assert_eq!(Members::decode(&members.encode_row()).unwrap(), members);
         assert!(Members::decode(&[9]).is_err());
     }
 
     #[test]
-    fn one_node_serves_at_a_time_and_turns_are_taken_once() {
+    fn each_serving_term_has_exactly_one_node() {
         let mut members = Members::default();
-        let serve = |node, turn| Change::Serve { node: NodeId(node), turn, handed: false };
+        let serve = |node, serving_term| MemberChange::SetServing { node: NodeId(node), serving_term, graceful: false };
         assert!(!members.apply(serve(1, 1)), "a single node needs no command to serve");
         for id in [2, 3, 4] {
             assert!(members.apply(join(id)));
         }
         assert!(!members.apply(serve(2, 1)), "it has no copies yet");
         for id in [2, 3, 4] {
-            assert!(members.apply(Change::Joined(NodeId(id))));
+            assert!(members.apply(MemberChange::Synced(NodeId(id))));
         }
         assert!(members.apply(serve(4, 1)) && !members.apply(serve(3, 1)), "two nodes want the same turn");
-        assert_eq!((members.home(), members.turn(), members.voters()), (Some(NodeId(4)), 1, [1, 2, 4].map(NodeId).to_vec()));
-        assert_eq!([1, 4].map(|id| members.get(NodeId(id)).unwrap().losses), [1, 0], "clients of the previous serving node must reconnect");
-        let mut handed = members.clone();
-        assert!(handed.apply(Change::Serve { node: NodeId(2), turn: 2, handed: true }));
-        assert_eq!(handed.get(NodeId(4)).unwrap().losses, 0, "it has handed its work over");
-        assert!(members.apply(Change::Leave(NodeId(1))) && !members.apply(Change::Leave(NodeId(4))));
-        let lose = |node, losses| Change::Lose { node: NodeId(node), losses };
+        assert_eq!(
+            (members.serving_node(), members.serving_term(), members.voters()),
+            (Some(NodeId(4)), 1, [1, 2, 4].map(NodeId).to_vec())
+        );
+        assert_eq!(
+            [1, 4].map(|id| members.get(NodeId(id)).unwrap().session_losses),
+            [1, 0],
+            "clients of the previous serving node must reconnect"
+        );
+        let mut after_graceful = members.clone();
+        assert!(after_graceful.apply(MemberChange::SetServing { node: NodeId(2), serving_term: 2, graceful: true }));
+        assert_eq!(after_graceful.get(NodeId(4)).unwrap().session_losses, 0, "it has handed its work over");
+        assert!(members.apply(MemberChange::Leave(NodeId(1))) && !members.apply(MemberChange::Leave(NodeId(4))));
+        let lose = |node, session_losses| MemberChange::LoseSessions { node: NodeId(node), session_losses };
         assert!(members.apply(lose(2, 1)) && !members.apply(lose(2, 1)), "a repeated command counts once");
         assert!(!members.apply(lose(4, 1)), "clients of the serving node cannot be declared lost");
-        let drain = |drained| Change::Drain { node: NodeId(2), drained };
+        let drain = |drained| MemberChange::Drain { node: NodeId(2), drained };
         assert!(members.apply(drain(true)) && !members.apply(drain(true)));
-        assert_eq!(Members::decode(&members.row()).unwrap(), members);
+        assert_eq!(Members::decode(&members.encode_row()).unwrap(), members);
         assert!(members.apply(drain(false)));
     }
 
@@ -433,34 +450,34 @@ mod tests {
         };
         let mut members = Members::default();
         assert!(members.apply(join(2)) && members.apply(join(3)));
-        assert!(members.apply(Change::Joined(NodeId(2))) && members.apply(Change::Leave(NodeId(3))));
-        let first = unhex(include_str!("../../testdata/rows/v1/members.hex"));
-        assert_eq!(Members::decode(&first).unwrap(), members, "the first member served");
-        assert!(members.apply(Change::Serve { node: NodeId(2), turn: 1, handed: false }));
-        assert!(members.apply(Change::Drain { node: NodeId(1), drained: true }));
-        let second = unhex(include_str!("../../testdata/rows/v2/members.hex"));
-        assert_eq!((&members.row()[..], Members::decode(&second).unwrap()), (&second[..], members));
-        for row in [first, second] {
-            assert!((0..15).all(|cut| Members::decode(&row[..cut]).is_err()));
+        assert!(members.apply(MemberChange::Synced(NodeId(2))) && members.apply(MemberChange::Leave(NodeId(3))));
+        let v1_row = unhex(include_str!("../../testdata/rows/v1/members.hex"));
+        assert_eq!(Members::decode(&v1_row).unwrap(), members, "the first member served");
+        assert!(members.apply(MemberChange::SetServing { node: NodeId(2), serving_term: 1, graceful: false }));
+        assert!(members.apply(MemberChange::Drain { node: NodeId(1), drained: true }));
+        let v2_row = unhex(include_str!("../../testdata/rows/v2/members.hex"));
+        assert_eq!((&members.encode_row()[..], Members::decode(&v2_row).unwrap()), (&v2_row[..], members));
+        for row in [v1_row, v2_row] {
+            assert!((0..15).all(|len| Members::decode(&row[..len]).is_err()));
         }
     }
 
     #[test]
-    fn commands_are_read_as_they_were_written() {
-        for (change, words) in [
+    fn commands_round_trip() {
+        for (change, description) in [
             (join(2), "node 2 joins from 10.0.0.2:11110"),
-            (Change::Joined(NodeId(2)), "node 2 has a copy of everything"),
-            (Change::Serve { node: NodeId(2), turn: 7, handed: true }, "node 2 serves"),
-            (Change::Lose { node: NodeId(2), losses: 3 }, "the others go on without the clients of node 2"),
-            (Change::Drain { node: NodeId(2), drained: true }, "node 2 is not to serve"),
-            (Change::Drain { node: NodeId(2), drained: false }, "node 2 may serve again"),
-            (Change::Leave(NodeId(2)), "node 2 leaves"),
+            (MemberChange::Synced(NodeId(2)), "node 2 has a copy of everything"),
+            (MemberChange::SetServing { node: NodeId(2), serving_term: 7, graceful: true }, "node 2 serves"),
+            (MemberChange::LoseSessions { node: NodeId(2), session_losses: 3 }, "the others go on without the clients of node 2"),
+            (MemberChange::Drain { node: NodeId(2), drained: true }, "node 2 is not to serve"),
+            (MemberChange::Drain { node: NodeId(2), drained: false }, "node 2 may serve again"),
+            (MemberChange::Leave(NodeId(2)), "node 2 leaves"),
         ] {
             let bytes = change.encode();
             let mut r = Reader::new(&bytes);
-            assert_eq!((r.u8("version").unwrap(), Change::decode(&mut r)), (VERSION, Some(change.clone())));
-            assert_eq!(change.describe(), words);
+            assert_eq!((r.u8("version").unwrap(), MemberChange::decode(&mut r)), (VERSION, Some(change.clone())));
+            assert_eq!(change.describe(), description);
         }
-        assert_eq!(Change::decode(&mut Reader::new(&[99])), None);
+        assert_eq!(MemberChange::decode(&mut Reader::new(&[99])), None);
     }
 }

@@ -11,23 +11,23 @@ use wk_rpc::clock::unix_ms;
 use wk_store::{DataDb, GroupId, StoreError};
 use wk_types::{Bucket, NodeId};
 
-use super::machine::{Layout, SharedLayout};
+use super::state_machine::{ClusterState, Layout};
 use super::{channel_group, slot_group};
 use crate::append::ChannelGroup;
 use crate::channel::ChannelMachine;
 use crate::channel::changes::LastChange;
-use crate::channel::gap::Restores;
+use crate::channel::restore_gap::Restores;
 use crate::error::Refusal;
-use crate::ids::Newest;
-use crate::limits::{LEADER_DEADLINE, OPEN_AT_ONCE};
+use crate::ids::NewestId;
+use crate::limits::{OPEN_CONCURRENCY, STARTUP_ELECTION_TIMEOUT};
 use crate::metrics::Metrics;
-use crate::node::GroupPlace;
-use crate::retention::Reclaim;
-use crate::shard::ShardMachine;
+use crate::node::GroupPlacement;
+use crate::retention::Reclaimer;
+use crate::shard::SlotStateMachine;
 
 /// The groups of a node could not be opened.
 #[derive(Debug, thiserror::Error)]
-pub enum GroupsError {
+pub enum OpenGroupError {
     #[error("open group {group}")]
     Open {
         group: GroupId,
@@ -45,16 +45,16 @@ pub enum GroupsError {
 
 /// Everything needed to open the groups.
 #[derive(Debug, Clone)]
-pub struct GroupParts {
+pub struct GroupContext {
     pub groups: Groups,
     pub db: DataDb,
     /// First members of a new group. Empty: the leader of the group will add this node.
     pub members: Vec<NodeId>,
     pub metrics: Metrics,
     /// Layout and members of the cluster.
-    pub agreed: SharedLayout,
+    pub cluster_state: ClusterState,
     /// Number of `chan` rows that each channel group caches.
-    pub cache_rows: usize,
+    pub cache_rows_max: usize,
     /// Runs the tasks of channel groups.
     pub tasks: TaskTracker,
     /// Stops these tasks.
@@ -63,12 +63,12 @@ pub struct GroupParts {
 
 #[derive(Debug)]
 struct Inner {
-    parts: GroupParts,
+    context: GroupContext,
     layout: Layout,
     slot_groups: Vec<OnceLock<Group>>,
-    channels: Vec<Arc<ChannelGroup>>,
-    newest: Newest,
-    reclaim: Reclaim,
+    channel_groups: Vec<Arc<ChannelGroup>>,
+    newest_id: NewestId,
+    reclaimer: Reclaimer,
     content_epoch: AtomicU64,
     last_change: LastChange,
 }
@@ -81,42 +81,43 @@ pub struct Shards {
 
 /// Opens a group, and creates it if it is new. If there are no other nodes, it also waits until this node leads the group. Otherwise any member may
 /// lead it.
-pub async fn open_group(parts: &GroupParts, id: GroupId, machine: Box<dyn StateMachine>) -> Result<Group, GroupsError> {
-    let group = parts.groups.open(id, machine).await.map_err(|source| GroupsError::Open { group: id, source })?;
-    if parts.members.is_empty() {
+pub async fn open_group(context: &GroupContext, id: GroupId, machine: Box<dyn StateMachine>) -> Result<Group, OpenGroupError> {
+    let group = context.groups.open(id, machine).await.map_err(|source| OpenGroupError::Open { group: id, source })?;
+    if context.members.is_empty() {
         return Ok(group);
     }
-    let failed = |source| GroupsError::Start { group: id, source };
-    match group.initialize(&parts.members).await {
+    let start_error = |source| OpenGroupError::Start { group: id, source };
+    match group.initialize(&context.members).await {
         Ok(()) | Err(GroupError::AlreadyInitialized) => {}
-        Err(source) => return Err(failed(source)),
+        Err(source) => return Err(start_error(source)),
     }
-    if parts.agreed.members().home().is_none() {
-        group.wait_lead(LEADER_DEADLINE).await.map_err(failed)?;
+    if context.cluster_state.members().serving_node().is_none() {
+        group.wait_for_leadership(STARTUP_ELECTION_TIMEOUT).await.map_err(start_error)?;
     }
     Ok(group)
 }
 
 impl Shards {
     /// Creates the groups of a layout. None of them is open yet.
-    pub fn new(parts: GroupParts, layout: Layout) -> Self {
-        let shards = layout.shards;
-        let channel = |shard| {
-            let place = GroupPlace { group: channel_group(shard), shard, shards };
-            Arc::new(ChannelGroup::new(place, parts.metrics.clone(), parts.agreed.clone()))
+    pub fn new(context: GroupContext, layout: Layout) -> Self {
+        let shard_count = layout.shard_count;
+        let new_channel_group = |shard| {
+            let placement = GroupPlacement { group: channel_group(shard), shard, shard_count };
+            Arc::new(ChannelGroup::new(placement, context.metrics.clone(), context.cluster_state.clone()))
         };
-        let channels = (0..shards).map(channel).collect();
-        let slot_groups = (0..shards).map(|_| OnceLock::new()).collect();
-        let (newest, content_epoch, last_change) = (Newest::default(), AtomicU64::new(0), LastChange::default());
+        let channel_groups = (0..shard_count).map(new_channel_group).collect();
+        let slot_groups = (0..shard_count).map(|_| OnceLock::new()).collect();
+        let (newest_id, content_epoch, last_change) = (NewestId::default(), AtomicU64::new(0), LastChange::default());
         // Changes of an earlier process are not known.
         last_change.record(unix_ms());
-        let reclaim = Reclaim::new(parts.metrics.retention.owed_bytes.clone(), parts.metrics.retention.rewritten_bytes.clone());
-        Self { inner: Arc::new(Inner { parts, layout, slot_groups, channels, newest, reclaim, content_epoch, last_change }) }
+        let reclaimer =
+            Reclaimer::new(context.metrics.retention.reclaimable_bytes.clone(), context.metrics.retention.rewritten_bytes.clone());
+        Self { inner: Arc::new(Inner { context, layout, slot_groups, channel_groups, newest_id, reclaimer, content_epoch, last_change }) }
     }
 
     /// Frees the disk space of the messages that the groups remove.
-    pub fn reclaim(&self) -> &Reclaim {
-        &self.inner.reclaim
+    pub fn reclaimer(&self) -> &Reclaimer {
+        &self.inner.reclaimer
     }
 
     pub fn last_change(&self) -> &LastChange {
@@ -127,62 +128,62 @@ impl Shards {
         &self.inner.layout
     }
 
-    /// Features in use, see [`SharedLayout::features`].
+    /// Features in use, see [`ClusterState::features`].
     pub fn features(&self) -> u32 {
-        self.inner.parts.agreed.features()
+        self.inner.context.cluster_state.features()
     }
 
-    pub fn count(&self) -> u16 {
-        self.inner.layout.shards
+    pub fn shard_count(&self) -> u16 {
+        self.inner.layout.shard_count
     }
 
     pub fn db(&self) -> &DataDb {
-        &self.inner.parts.db
+        &self.inner.context.db
     }
 
     /// Newest message id of all channel groups.
-    pub fn newest(&self) -> &Newest {
-        &self.inner.newest
+    pub fn newest_id(&self) -> &NewestId {
+        &self.inner.newest_id
     }
 
-    /// Largest [`Restores::epoch`] of the channel groups, as read by the last [`Self::read_epoch`].
+    /// Largest [`Restores::content_epoch`] of the channel groups, as read by the last [`Self::refresh_content_epoch`].
     pub fn content_epoch(&self) -> u64 {
         self.inner.content_epoch.load(Ordering::Relaxed)
     }
 
     /// Reads the restores of the channel groups again. Data copied from another node may contain newer ones.
-    pub fn read_epoch(&self) -> Result<(), StoreError> {
-        for channel in self.channels() {
-            let epoch = Restores::read(self.db(), channel.place().group)?.epoch();
+    pub fn refresh_content_epoch(&self) -> Result<(), StoreError> {
+        for channel in self.channel_groups() {
+            let epoch = Restores::load(self.db(), channel.placement().group)?.content_epoch();
             self.inner.content_epoch.fetch_max(epoch, Ordering::Relaxed);
         }
         Ok(())
     }
 
     pub fn groups(&self) -> &Groups {
-        &self.inner.parts.groups
+        &self.inner.context.groups
     }
 
     /// Opens all slot groups.
     ///
     /// # Errors
     /// The first failure.
-    pub async fn open_slots(&self) -> Result<(), GroupsError> {
-        let mut opening = stream::iter(0..self.count()).map(|shard| self.open_slot(shard)).buffer_unordered(OPEN_AT_ONCE);
-        while let Some(opened) = opening.next().await {
-            opened?;
+    pub async fn open_slot_groups(&self) -> Result<(), OpenGroupError> {
+        let mut opening = stream::iter(0..self.shard_count()).map(|shard| self.open_slot_group(shard)).buffer_unordered(OPEN_CONCURRENCY);
+        while let Some(result) = opening.next().await {
+            result?;
         }
         Ok(())
     }
 
-    async fn open_slot(&self, shard: u16) -> Result<(), GroupsError> {
-        let parts = &self.inner.parts;
-        let place = GroupPlace { group: slot_group(shard), shard, shards: self.count() };
-        let machine = ShardMachine::new(place, parts.db.clone(), parts.metrics.slot_apply.clone());
-        let group = open_group(parts, place.group, Box::new(machine)).await?;
-        if let Some(place) = self.inner.slot_groups.get(usize::from(shard)) {
+    async fn open_slot_group(&self, shard: u16) -> Result<(), OpenGroupError> {
+        let context = &self.inner.context;
+        let placement = GroupPlacement { group: slot_group(shard), shard, shard_count: self.shard_count() };
+        let machine = SlotStateMachine::new(placement, context.db.clone(), context.metrics.slot_apply.clone());
+        let group = open_group(context, placement.group, Box::new(machine)).await?;
+        if let Some(placement) = self.inner.slot_groups.get(usize::from(shard)) {
             // The result is ignored: a group can only be opened once, so a second attempt has failed above.
-            drop(place.set(group));
+            drop(placement.set(group));
         }
         Ok(())
     }
@@ -191,33 +192,33 @@ impl Shards {
     ///
     /// # Errors
     /// The first failure.
-    pub async fn open_channels(&self, with_data: &[GroupId]) -> Result<(), GroupsError> {
-        let wanted = self.inner.channels.iter().filter(|channel| with_data.contains(&channel.place().group));
-        let claimed: Vec<_> = wanted.filter(|channel| channel.claim_start()).cloned().collect();
-        let mut opening = stream::iter(claimed).map(|channel| self.open_channel(channel)).buffer_unordered(OPEN_AT_ONCE);
-        while let Some(opened) = opening.next().await {
-            let (channel, group) = opened?;
-            self.run(channel, group);
+    pub async fn open_channel_groups(&self, with_data: &[GroupId]) -> Result<(), OpenGroupError> {
+        let selected = self.inner.channel_groups.iter().filter(|channel| with_data.contains(&channel.placement().group));
+        let claimed: Vec<_> = selected.filter(|channel| channel.claim_start()).cloned().collect();
+        let mut opening = stream::iter(claimed).map(|channel| self.open_channel_group(channel)).buffer_unordered(OPEN_CONCURRENCY);
+        while let Some(result) = opening.next().await {
+            let (channel, group) = result?;
+            self.spawn_queue(channel, group);
         }
         Ok(())
     }
 
     /// Runs the queue of an open group on the thread of the group.
-    fn run(&self, channel: Arc<ChannelGroup>, group: Group) {
+    fn spawn_queue(&self, channel: Arc<ChannelGroup>, group: Group) {
         // Each group has its own token, so that groups on different threads do not compete for one lock.
-        let (thread, stop) = (group.runtime().clone(), self.inner.parts.stop.child_token());
-        self.inner.parts.tasks.spawn_on(channel.run(group, stop), &thread);
+        let (runtime, stop) = (group.runtime().clone(), self.inner.context.stop.child_token());
+        self.inner.context.tasks.spawn_on(channel.run(group, stop), &runtime);
     }
 
-    async fn open_channel(&self, channel: Arc<ChannelGroup>) -> Result<(Arc<ChannelGroup>, Group), GroupsError> {
-        let parts = &self.inner.parts;
-        let place = channel.place();
-        let journal = channel.journal().clone();
-        let newest = self.inner.newest.clone();
-        let metrics = parts.metrics.channel_apply.clone();
-        let machine =
-            ChannelMachine::new(place, parts.db.clone(), parts.cache_rows, journal, newest, metrics).with_reclaim(self.reclaim().clone());
-        let group = open_group(parts, place.group, Box::new(machine)).await?;
+    async fn open_channel_group(&self, channel: Arc<ChannelGroup>) -> Result<(Arc<ChannelGroup>, Group), OpenGroupError> {
+        let context = &self.inner.context;
+        let placement = channel.placement();
+        let journal = channel.journal_head().clone();
+        let newest_id = self.inner.newest_id.clone();
+        let metrics = context.metrics.channel_apply.clone();
+        let machine = ChannelMachine::new(placement, context.db.clone(), context.cache_rows_max, journal, newest_id, metrics)
+            .with_reclaim(self.reclaimer().clone());
+        let group = open_group(context, placement.group, Box::new(machine)).await?;
         Ok((channel, group))
     }
 
@@ -235,40 +236,40 @@ impl Shards {
     ///
     /// # Panics
     /// Never: a layout has a channel group for every shard.
-    pub fn channel(&self, bucket: Bucket) -> &Arc<ChannelGroup> {
+    pub fn channel_group(&self, bucket: Bucket) -> &Arc<ChannelGroup> {
         let shard = self.inner.layout.shard_of(bucket.index());
-        self.inner.channels.get(usize::from(shard)).expect("a layout has a channel group for every shard")
+        self.inner.channel_groups.get(usize::from(shard)).expect("a layout has a channel group for every shard")
     }
 
     /// Channel group of a shard. `None`: there is no such shard. The number comes from a request, so it may be invalid.
-    pub fn channel_of_shard(&self, shard: u32) -> Option<&Arc<ChannelGroup>> {
-        self.inner.channels.get(usize::try_from(shard).ok()?)
+    pub fn channel_group_at(&self, shard: u32) -> Option<&Arc<ChannelGroup>> {
+        self.inner.channel_groups.get(usize::try_from(shard).ok()?)
     }
 
-    pub fn channels(&self) -> &[Arc<ChannelGroup>] {
-        &self.inner.channels
+    pub fn channel_groups(&self) -> &[Arc<ChannelGroup>] {
+        &self.inner.channel_groups
     }
 
     /// Channel group of a bucket. If it is not open, this starts to open it, and requests wait in its queue.
     #[must_use]
-    pub fn channel_started(&self, bucket: Bucket) -> &Arc<ChannelGroup> {
-        let channel = self.channel(bucket);
-        self.start(channel);
+    pub fn started_channel_group(&self, bucket: Bucket) -> &Arc<ChannelGroup> {
+        let channel = self.channel_group(bucket);
+        self.start_opening(channel);
         channel
     }
 
     /// Starts to open a channel group, unless this has already begun.
-    pub fn start(&self, channel: &Arc<ChannelGroup>) {
+    pub fn start_opening(&self, channel: &Arc<ChannelGroup>) {
         if channel.group().is_some() || !channel.claim_start() {
             return;
         }
         let (this, channel) = (self.clone(), Arc::clone(channel));
-        self.inner.parts.tasks.spawn(async move {
-            match this.open_channel(Arc::clone(&channel)).await {
-                Ok((channel, group)) => this.run(channel, group),
+        self.inner.context.tasks.spawn(async move {
+            match this.open_channel_group(Arc::clone(&channel)).await {
+                Ok((channel, group)) => this.spawn_queue(channel, group),
                 Err(error) => {
-                    tracing::error!(group = channel.place().group.0, err = %error, "channel group cannot be opened");
-                    channel.open_failed(&Refusal::not_ready("channel group cannot be opened"));
+                    tracing::error!(group = channel.placement().group.0, err = %error, "channel group cannot be opened");
+                    channel.fail_queued(&Refusal::not_ready("channel group cannot be opened"));
                 }
             }
         });
@@ -281,9 +282,9 @@ impl Shards {
     ///
     /// # Cancel safety
     /// Safe.
-    pub async fn opened(&self, channel: &Arc<ChannelGroup>) -> Result<Group, Refusal> {
-        self.start(channel);
-        match tokio::time::timeout(LEADER_DEADLINE, channel.wait_open()).await {
+    pub async fn wait_until_open(&self, channel: &Arc<ChannelGroup>) -> Result<Group, Refusal> {
+        self.start_opening(channel);
+        match tokio::time::timeout(STARTUP_ELECTION_TIMEOUT, channel.wait_open()).await {
             Ok(group) => Ok(group),
             Err(_) => Err(Refusal::not_ready("channel group is not open")),
         }

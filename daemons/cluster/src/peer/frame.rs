@@ -14,18 +14,18 @@ pub(crate) const STATE: u8 = 8;
 /// `wk.peer.v1.JoinRequest`. The answer is a `JoinReply`.
 pub(crate) const JOIN: u8 = 9;
 /// Command of the node group, sent to its leader. The answer is the response of the group.
-pub(crate) const OPERATE: u8 = 10;
+pub(crate) const PROPOSE: u8 = 10;
 /// Frame of a snapshot. An empty body ends the snapshot, which has one answer.
-pub(crate) const COPY: u8 = 11;
+pub(crate) const SNAPSHOT: u8 = 11;
 /// Bit that is set in the kind of an answer. The other bits are the kind of the request.
-pub(crate) const ANSWER: u8 = 0x80;
+pub(crate) const RESPONSE_BIT: u8 = 0x80;
 /// Bits that are set in the kind of a refusal.
-pub(crate) const REFUSED: u8 = 0xc0;
+pub(crate) const REFUSAL_BITS: u8 = 0xc0;
 
 /// Size of the header without the length field. Unit: bytes.
-const HEAD_BYTES: usize = 9;
+const HEADER_BYTES: usize = 9;
 /// Size of the write buffer. Unit: bytes.
-const WRITE_BYTES: usize = 64 << 10;
+const WRITE_BUFFER_BYTES: usize = 64 << 10;
 
 /// One frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,54 +33,54 @@ pub(crate) struct Frame {
     /// Kind of the frame, one of the constants above.
     pub(crate) kind: u8,
     /// Number of the request. Its answers have the same number.
-    pub(crate) stream: u32,
+    pub(crate) stream_id: u32,
     pub(crate) group: GroupId,
     pub(crate) body: Bytes,
 }
 
-/// Reads one frame with a body of at most `most` bytes. Not cancel-safe.
-pub(crate) async fn read<R: AsyncRead + Unpin>(from: &mut R, most: usize) -> io::Result<Frame> {
-    let length = usize::try_from(from.read_u32().await?).unwrap_or(usize::MAX);
-    let length = length.checked_sub(HEAD_BYTES).filter(|length| *length <= most);
+/// Reads one frame with a body of at most `body_bytes_max` bytes. Not cancel-safe.
+pub(crate) async fn read<R: AsyncRead + Unpin>(reader: &mut R, body_bytes_max: usize) -> io::Result<Frame> {
+    let length = usize::try_from(reader.read_u32().await?).unwrap_or(usize::MAX);
+    let length = length.checked_sub(HEADER_BYTES).filter(|length| *length <= body_bytes_max);
     let length = length.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "a frame has an impossible length"))?;
-    let kind = from.read_u8().await?;
-    let stream = from.read_u32().await?;
-    let group = GroupId(from.read_u32().await?);
+    let kind = reader.read_u8().await?;
+    let stream_id = reader.read_u32().await?;
+    let group = GroupId(reader.read_u32().await?);
     // The buffer grows with the received data. So a false length alone cannot allocate much memory.
-    let mut body = BytesMut::with_capacity(length.min(WRITE_BYTES));
+    let mut body = BytesMut::with_capacity(length.min(WRITE_BUFFER_BYTES));
     while body.len() < length {
-        let missing = length - body.len();
-        if from.read_buf(&mut (&mut body).limit(missing)).await? == 0 {
+        let remaining = length - body.len();
+        if reader.read_buf(&mut (&mut body).limit(remaining)).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
     }
-    Ok(Frame { kind, stream, group, body: body.freeze() })
+    Ok(Frame { kind, stream_id, group, body: body.freeze() })
 }
 
-pub(crate) async fn write<W: AsyncWrite + Unpin>(to: &mut W, frame: &Frame) -> io::Result<()> {
-    let length = u32::try_from(frame.body.len() + HEAD_BYTES).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
-    let mut head = BytesMut::with_capacity(4 + HEAD_BYTES);
-    head.put_u32(length);
-    head.put_u8(frame.kind);
-    head.put_u32(frame.stream);
-    head.put_u32(frame.group.0);
-    to.write_all(&head).await?;
-    to.write_all(&frame.body).await
+pub(crate) async fn write<W: AsyncWrite + Unpin>(writer: &mut W, frame: &Frame) -> io::Result<()> {
+    let length = u32::try_from(frame.body.len() + HEADER_BYTES).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
+    let mut header = BytesMut::with_capacity(4 + HEADER_BYTES);
+    header.put_u32(length);
+    header.put_u8(frame.kind);
+    header.put_u32(frame.stream_id);
+    header.put_u32(frame.group.0);
+    writer.write_all(&header).await?;
+    writer.write_all(&frame.body).await
 }
 
 /// Writes frames until all senders are dropped. Queued frames are written together.
-pub(crate) async fn pour<W: AsyncWrite + Unpin>(mut frames: mpsc::Receiver<Frame>, to: W) -> io::Result<()> {
-    let mut to = BufWriter::with_capacity(WRITE_BYTES, to);
+pub(crate) async fn write_loop<W: AsyncWrite + Unpin>(mut frames: mpsc::Receiver<Frame>, writer: W) -> io::Result<()> {
+    let mut writer = BufWriter::with_capacity(WRITE_BUFFER_BYTES, writer);
     loop {
         let frame = match frames.try_recv() {
             Ok(frame) => frame,
             Err(_) => {
-                to.flush().await?;
+                writer.flush().await?;
                 let Some(frame) = frames.recv().await else { return Ok(()) };
                 frame
             }
         };
-        write(&mut to, &frame).await?;
+        write(&mut writer, &frame).await?;
     }
 }
 
@@ -89,11 +89,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn frames_come_as_they_went_and_impossible_ones_take_no_memory() {
-        let (near, mut far) = tokio::io::duplex(1 << 10);
+    async fn frames_round_trip_and_invalid_lengths_are_rejected() {
+        let (client, mut server) = tokio::io::duplex(1 << 10);
         let (out, frames) = mpsc::channel(4);
-        let poured = tokio::spawn(pour(frames, near));
-        let sent = [0, 3, 100_000].map(|size| Frame { kind: APPEND, stream: 7, group: GroupId(33), body: Bytes::from(vec![5; size]) });
+        let write_task = tokio::spawn(write_loop(frames, client));
+        let sent = [0, 3, 100_000].map(|size| Frame { kind: APPEND, stream_id: 7, group: GroupId(33), body: Bytes::from(vec![5; size]) });
         let sending = async {
             for frame in &sent {
                 out.send(frame.clone()).await.unwrap();
@@ -101,14 +101,14 @@ mod tests {
         };
         let reading = async {
             for frame in &sent {
-                assert_eq!(&read(&mut far, 100_000).await.unwrap(), frame);
+                assert_eq!(&read(&mut server, 100_000).await.unwrap(), frame);
             }
         };
         tokio::join!(sending, reading);
         drop(out);
-        poured.await.unwrap().unwrap();
-        for wrong in [[0, 0, 0, 8], [0xff; 4], [0, 1, 0, 0]] {
-            assert_eq!(read(&mut &wrong[..], 100).await.unwrap_err().kind(), io::ErrorKind::InvalidData);
+        write_task.await.unwrap().unwrap();
+        for invalid in [[0, 0, 0, 8], [0xff; 4], [0, 1, 0, 0]] {
+            assert_eq!(read(&mut &invalid[..], 100).await.unwrap_err().kind(), io::ErrorKind::InvalidData);
         }
         assert_eq!(read(&mut &[0, 0, 0, 10, 1, 0, 0, 0, 1, 0, 0, 0, 1][..], 100).await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
     }

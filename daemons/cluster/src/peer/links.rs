@@ -23,58 +23,58 @@ use wk_raft::{Groups, Network};
 use wk_rpc::clock::unix_ms;
 use wk_types::NodeId;
 
-use super::copy::Copies;
-use super::dial;
-use super::door::accept;
-use super::hello::{self, HelloError, Side};
-use super::places::{self, Places};
-use super::processes::Processes;
-use super::raft;
-use super::raft::{Caller, PeerNetwork};
-use super::secure::{Binding, Seal, Wire};
-use super::state::{Seen, State};
-use super::tunnel::{self, Far, Tunnels};
-use super::twin::Lives;
-use crate::limits::{AWAY_AFTER, PEER_HELLO_MAX, PEER_UNACKED_MAX};
+use super::acceptor::accept_loop;
+use super::address_book::{self, AddressBook};
+use super::client;
+use super::client::{PeerNetwork, RpcClient};
+use super::dialer;
+use super::duplicate_node::Incarnations;
+use super::handshake::{self, Handshake, HandshakeError};
+use super::processes::ProcessDirectory;
+use super::snapshot::SnapshotLimiter;
+use super::tls::{ChannelBinding, PeerStream, TlsContext};
+use super::tracker::{PeerStatus, PeerTracker};
+use super::tunnel::{self, RemoteProcessId, Tunnels};
+use crate::limits::{PEER_HANDSHAKE_TIMEOUT, PEER_TCP_USER_TIMEOUT, UNREACHABLE_AFTER};
 
 /// Configuration of the connections to other nodes.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub struct LinkSettings {
     pub node: NodeId,
     /// `cluster.addr`.
     pub listen: SocketAddr,
-    /// `cluster.token`. Empty: only the nodes of `list` may connect, and only from their addresses.
+    /// `cluster.token`. Empty: only the nodes of `init_nodes` may connect, and only from their addresses.
     pub token: Secret,
     /// `cluster.insecure`: connections are not encrypted.
     pub insecure: bool,
     /// `raft.electionMax`.
     pub lease: Duration,
     /// `cluster.initNodes`.
-    pub list: Vec<PeerNode>,
+    pub init_nodes: Vec<PeerNode>,
     /// `cluster.seed`.
     pub seeds: Vec<PeerNode>,
     /// `cluster.serverAddr`.
     pub server_addr: Option<HostPort>,
     /// File in which the addresses of other nodes are saved for the next process. `None`: they are not saved.
-    pub places: Option<PathBuf>,
+    pub address_file: Option<PathBuf>,
 }
 
 /// Another node with its address.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Neighbour {
+pub struct PeerAddress {
     pub node: NodeId,
     /// `host:port`.
     pub address: String,
 }
 
 /// Requests of other nodes that other parts of the daemon answer.
-pub trait Desk: Send + Sync + 'static {
+pub trait PeerHandler: Send + Sync + 'static {
     /// Answers a node that asks to join.
     fn join(&self, request: pb::JoinRequest) -> BoxFuture<'static, pb::JoinReply>;
     /// Proposes a command of the node group for another node. `None`: this node does not lead the group.
-    fn operate(&self, command: Bytes) -> BoxFuture<'static, Option<Bytes>>;
+    fn propose(&self, command: Bytes) -> BoxFuture<'static, Option<Bytes>>;
     /// State of this node, to be sent to the others.
-    fn of_us(&self) -> pb::State;
+    fn local_state(&self) -> pb::State;
 }
 
 /// The port for other nodes, with all connections. Its thread ends when this value is dropped.
@@ -85,43 +85,43 @@ pub struct Links {
 
 /// State that all connections share.
 pub(super) struct Shared {
-    pub(super) settings: Settings,
+    pub(super) settings: LinkSettings,
     /// Address on which this node listens.
     pub(super) address: SocketAddr,
-    pub(super) seal: Option<Seal>,
+    pub(super) tls: Option<TlsContext>,
     /// Id of the cluster. Empty: this node has no cluster yet.
-    pub(super) cluster: Mutex<String>,
+    pub(super) cluster_id: Mutex<String>,
     /// All other members. `None`: they are not known yet.
-    pub(super) neighbours: watch::Sender<Option<Vec<Neighbour>>>,
+    pub(super) peers: watch::Sender<Option<Vec<PeerAddress>>>,
     /// Further addresses at which other nodes may be reached.
-    pub(super) places: watch::Sender<Places>,
-    pub(super) state: Mutex<State>,
+    pub(super) address_book: watch::Sender<AddressBook>,
+    pub(super) tracker: Mutex<PeerTracker>,
     /// Connections on which this node sends requests to others.
-    pub(super) callers: Mutex<HashMap<NodeId, Caller>>,
+    pub(super) clients: Mutex<HashMap<NodeId, RpcClient>>,
     /// Connections on which other nodes send requests to this one.
-    pub(super) turns: Mutex<HashMap<NodeId, Turn>>,
-    pub(super) copies: Copies,
-    pub(super) processes: Processes,
+    pub(super) inbound_conns: Mutex<HashMap<NodeId, InboundConn>>,
+    pub(super) snapshot_limiter: SnapshotLimiter,
+    pub(super) processes: ProcessDirectory,
     pub(super) tunnels: Tunnels,
-    pub(super) lives: Lives,
+    pub(super) incarnations: Incarnations,
     /// See [`Links::shift_clock`].
     clock_shift_ms: AtomicI64,
     /// Removed when the links close. Otherwise the groups and this value would keep each other alive.
     groups: Mutex<Option<Groups>>,
-    desk: OnceLock<Arc<dyn Desk>>,
+    handler: OnceLock<Arc<dyn PeerHandler>>,
     pub(super) runtime: Handle,
     stop: CancellationToken,
 }
 
 /// Lock for parallel connection attempts to one node.
-pub(super) type Race = tokio::sync::Mutex<()>;
+pub(super) type HandshakeLock = tokio::sync::Mutex<()>;
 
-/// Lets only one connection from a node be served at a time. A new connection cancels the older one through `stop`, and waits on `ended` until the
+/// Lets only one connection from a node be served at a time. A new connection cancels the older one through `stop`, and waits on `running` until the
 /// older one has finished.
 #[derive(Default)]
-pub(super) struct Turn {
+pub(super) struct InboundConn {
     pub(super) stop: CancellationToken,
-    pub(super) ended: Arc<tokio::sync::Mutex<()>>,
+    pub(super) running: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl fmt::Debug for Links {
@@ -131,50 +131,50 @@ impl fmt::Debug for Links {
 }
 
 impl Links {
-    /// Opens the port, but dials nothing yet. `cluster`: id of the cluster, or empty if this node has none yet.
+    /// Opens the port, but dials nothing yet. `cluster_id`: id of the cluster, or empty if this node has none yet.
     ///
     /// # Errors
     /// The port is in use, or a thread or key could not be created.
-    pub fn open(settings: Settings, cluster: &str) -> io::Result<Self> {
+    pub fn open(settings: LinkSettings, cluster_id: &str) -> io::Result<Self> {
         let listener = std::net::TcpListener::bind(settings.listen)?;
         listener.set_nonblocking(true)?;
         let address = listener.local_addr()?;
         let runtime = Builder::new_current_thread().enable_all().build()?;
-        let lives = Lives::new()?;
+        let incarnations = Incarnations::new()?;
         let shared = Arc::new(Shared {
-            seal: (!settings.insecure).then(Seal::new).transpose()?,
-            places: watch::channel(dial::remembered(settings.places.as_deref())).0,
+            tls: (!settings.insecure).then(TlsContext::new).transpose()?,
+            address_book: watch::channel(dialer::load_address_book(settings.address_file.as_deref())).0,
             settings,
             address,
-            cluster: Mutex::new(cluster.to_owned()),
-            neighbours: watch::channel(None).0,
-            state: Mutex::new(State::of_life(lives.ours)),
-            callers: Mutex::default(),
-            turns: Mutex::default(),
-            copies: Copies::default(),
-            processes: Processes::default(),
+            cluster_id: Mutex::new(cluster_id.to_owned()),
+            peers: watch::channel(None).0,
+            tracker: Mutex::new(PeerTracker::for_incarnation(incarnations.local)),
+            clients: Mutex::default(),
+            inbound_conns: Mutex::default(),
+            snapshot_limiter: SnapshotLimiter::default(),
+            processes: ProcessDirectory::default(),
             tunnels: Tunnels::open()?,
-            lives,
+            incarnations,
             clock_shift_ms: AtomicI64::new(0),
             groups: Mutex::default(),
-            desk: OnceLock::new(),
+            handler: OnceLock::new(),
             runtime: runtime.handle().clone(),
             stop: CancellationToken::new(),
         });
-        let live = {
+        let main_loop = {
             let shared = Arc::clone(&shared);
             async move {
                 let stop = shared.stop.clone();
                 // Cancelling is safe, because the other nodes repeat their requests.
                 tokio::select! {
-                    () = accept(&shared, listener) => {}
-                    () = dial::run(&shared) => {}
-                    () = dial::remember(&shared) => {}
+                    () = accept_loop(&shared, listener) => {}
+                    () = dialer::run(&shared) => {}
+                    () = dialer::persist_address_book(&shared) => {}
                     () = stop.cancelled() => {}
                 }
             }
         };
-        let thread = std::thread::Builder::new().name("wk-nodes".into()).spawn(move || runtime.block_on(live))?;
+        let thread = std::thread::Builder::new().name("wk-nodes".into()).spawn(move || runtime.block_on(main_loop))?;
         Ok(Self { shared, thread: Some(thread) })
     }
 
@@ -198,35 +198,35 @@ impl Links {
     }
 
     /// Lets other nodes reach these groups.
-    pub fn serve(&self, groups: Groups) {
+    pub fn set_groups(&self, groups: Groups) {
         *self.shared.groups.lock() = Some(groups);
     }
 
     /// Sets the handler that answers requests of other nodes. Call it once.
-    pub fn staff(&self, desk: Arc<dyn Desk>) {
-        drop(self.shared.desk.set(desk));
+    pub fn set_handler(&self, handler: Arc<dyn PeerHandler>) {
+        drop(self.shared.handler.set(handler));
     }
 
     /// Sets the id of the cluster.
-    pub fn belong(&self, cluster: &str) {
-        cluster.clone_into(&mut self.shared.cluster.lock());
+    pub fn set_cluster_id(&self, cluster_id: &str) {
+        cluster_id.clone_into(&mut self.shared.cluster_id.lock());
     }
 
     /// Sets the list of all other members. Only these are dialled and may connect.
-    pub fn meet(&self, neighbours: Vec<Neighbour>) {
+    pub fn set_peers(&self, peers: Vec<PeerAddress>) {
         let shared = &self.shared;
-        let changed = shared.neighbours.send_if_modified(|known| {
-            let news = known.as_ref() != Some(&neighbours);
-            if news {
-                for gone in known.iter().flatten().filter(|old| !neighbours.iter().any(|new| new.node == old.node)) {
-                    shared.state.lock().forget(gone.node);
-                    shared.places.send_modify(|places| places.forget(gone.node));
+        let changed = shared.peers.send_if_modified(|current| {
+            let is_changed = current.as_ref() != Some(&peers);
+            if is_changed {
+                for removed in current.iter().flatten().filter(|old| !peers.iter().any(|new| new.node == old.node)) {
+                    shared.tracker.lock().remove(removed.node);
+                    shared.address_book.send_modify(|address_book| address_book.remove(removed.node));
                     // The removed node will dial again, and then learn why it is refused.
-                    shared.end_turn(gone.node);
+                    shared.close_inbound(removed.node);
                 }
-                *known = Some(neighbours);
+                *current = Some(peers);
             }
-            news
+            is_changed
         });
         if changed {
             tracing::debug!("other nodes of the cluster have changed");
@@ -234,20 +234,20 @@ impl Links {
     }
 
     /// All other members known so far.
-    pub fn neighbours(&self) -> Vec<Neighbour> {
-        self.shared.neighbours.borrow().clone().unwrap_or_default()
+    pub fn peers(&self) -> Vec<PeerAddress> {
+        self.shared.peers.borrow().clone().unwrap_or_default()
     }
 
     /// Last known state of another node.
     #[must_use]
-    pub fn seen(&self, node: NodeId) -> Seen {
-        let mut seen = self.shared.state.lock().seen(std::time::Instant::now(), node);
-        seen.is_reached = self.shared.callers.lock().contains_key(&node);
+    pub fn peer_status(&self, node: NodeId) -> PeerStatus {
+        let mut status = self.shared.tracker.lock().peer_status(std::time::Instant::now(), node);
+        status.is_connected = self.shared.clients.lock().contains_key(&node);
         // Show the address that has answered, because a node in a container may report a wrong one.
-        if let (Some(said), Some(reached)) = (&mut seen.said, self.shared.places.borrow().reached(node)) {
-            reached.clone_into(&mut said.address);
+        if let (Some(state), Some(last_good)) = (&mut status.last_state, self.shared.address_book.borrow().last_good(node)) {
+            last_good.clone_into(&mut state.address);
         }
-        seen
+        status
     }
 
     /// Fault injection for tests: shifts the clock that this node compares with those of the others.
@@ -256,26 +256,26 @@ impl Links {
     }
 
     /// Address of a second machine that claims to be this node, and is refused.
-    pub fn twin(&self, node: NodeId) -> Option<IpAddr> {
-        self.shared.lives.twin(node, std::time::Instant::now())
+    pub fn duplicate_node_ip(&self, node: NodeId) -> Option<IpAddr> {
+        self.shared.incarnations.duplicate_ip(node, std::time::Instant::now())
     }
 
     /// Configuration keys whose values differ between two nodes. Only keys that both nodes report are compared.
-    pub fn unlike(&self, node: NodeId, other: NodeId) -> Vec<&'static str> {
-        let marks = |node: NodeId| {
-            let said = if node == self.shared.settings.node {
-                Some(self.shared.processes.of_us(pb::State::default()))
+    pub fn differing_settings(&self, node: NodeId, other: NodeId) -> Vec<&'static str> {
+        let fingerprints = |node: NodeId| {
+            let state = if node == self.shared.settings.node {
+                Some(self.shared.processes.fill_state(pb::State::default()))
             } else {
-                self.seen(node).said
+                self.peer_status(node).last_state
             };
-            said.and_then(|said| said.table).map(|table| table.settings).unwrap_or_default()
+            state.and_then(|state| state.table).map(|table| table.settings).unwrap_or_default()
         };
-        wk_config::unlike(&marks(node), &marks(other))
+        wk_config::differing_settings(&fingerprints(node), &fingerprints(other))
     }
 
     /// State of this node, to be sent to the others.
-    pub fn of_us(&self) -> pb::State {
-        self.shared.of_us()
+    pub fn local_state(&self) -> pb::State {
+        self.shared.local_state()
     }
 
     /// `raft.electionMax`, which is equal on all nodes.
@@ -284,7 +284,7 @@ impl Links {
     }
 
     /// Processes of this node and of the others.
-    pub fn processes(&self) -> &Processes {
+    pub fn processes(&self) -> &ProcessDirectory {
         &self.shared.processes
     }
 
@@ -292,58 +292,59 @@ impl Links {
     ///
     /// # Errors
     /// A socket cannot be created.
-    pub fn lead_to(&self, wanted: HashMap<Far, PathBuf>) -> io::Result<()> {
-        tunnel::keep(&self.shared, wanted)
+    pub fn sync_tunnels(&self, sockets: HashMap<RemoteProcessId, PathBuf>) -> io::Result<()> {
+        tunnel::sync_sockets(&self.shared, sockets)
     }
 
     /// Announces that this node will soon be away for this time.
-    pub fn away_for(&self, time: Duration) {
-        self.shared.state.lock().away_for(time);
+    pub fn announce_absence(&self, duration: Duration) {
+        self.shared.tracker.lock().announce_absence(duration);
     }
 
-    /// Whether all other living nodes have confirmed a message that was sent after `moment`.
+    /// Whether all other living nodes have confirmed a message that was sent after `since`.
     #[must_use]
-    pub fn heard_since(&self, moment: std::time::Instant) -> bool {
-        self.shared.state.lock().heard_since(std::time::Instant::now(), moment, AWAY_AFTER)
+    pub fn is_acked_since(&self, since: std::time::Instant) -> bool {
+        self.shared.tracker.lock().is_acked_since(std::time::Instant::now(), since, UNREACHABLE_AFTER)
     }
 
     /// Asks the node at an address to let this node join.
     ///
     /// # Errors
-    /// [`HelloError`], with a text for the operator.
-    pub async fn ask_to_join(&self, address: &str, request: pb::JoinRequest) -> Result<pb::JoinReply, HelloError> {
+    /// [`HandshakeError`], with a text for the operator.
+    pub async fn request_join(&self, address: &str, request: pb::JoinRequest) -> Result<pb::JoinReply, HandshakeError> {
         let (shared, address) = (Arc::clone(&self.shared), address.to_owned());
         // Sockets must be used on the thread of the links.
-        let asked = self.shared.runtime.spawn(async move { raft::ask_to_join(&shared, &address, request).await });
-        asked.await.map_err(io::Error::other)?
+        let task = self.shared.runtime.spawn(async move { client::request_join(&shared, &address, request).await });
+        task.await.map_err(io::Error::other)?
     }
 
     /// Asks another node to propose a command of the node group. Returns the response. `None`: the node does not lead the group, or does not answer.
-    pub async fn operate(&self, node: NodeId, command: Bytes) -> Option<Bytes> {
-        raft::operate(&self.shared, node, command).await
+    pub async fn forward_proposal(&self, node: NodeId, command: Bytes) -> Option<Bytes> {
+        client::forward_proposal(&self.shared, node, command).await
     }
 
-    /// Finds an address at which a joining node answers. Also returns this node's own address on that connection. `says`: the address that the
+    /// Finds an address at which a joining node answers. Also returns this node's own address on that connection. `advertised`: the address that the
     /// joining node reports for itself.
     ///
     /// # Errors
     /// The reasons why no address answers.
-    pub async fn probe(&self, node: NodeId, says: &str) -> Result<(String, String), String> {
-        let (shared, says) = (Arc::clone(&self.shared), says.to_owned());
-        let asked = self.shared.runtime.spawn(async move {
-            let addresses = shared.places.borrow().all(node, [says.clone()]);
-            let found = shared.find(node, Purpose::Join, &addresses).await;
-            let (address, mut wire) = found.map_err(|failed| places::why(&says, failed))?;
-            Ok((address, shared.own_address(&mut wire)))
+    pub async fn probe_joiner(&self, node: NodeId, advertised: &str) -> Result<(String, String), String> {
+        let (shared, advertised) = (Arc::clone(&self.shared), advertised.to_owned());
+        let task = self.shared.runtime.spawn(async move {
+            let addresses = shared.address_book.borrow().candidates(node, [advertised.clone()]);
+            let found = shared.dial_any(node, Purpose::Join, &addresses).await;
+            let (address, mut conn) = found.map_err(|failures| address_book::describe_failures(&advertised, failures))?;
+            Ok((address, shared.advertised_address(&mut conn)))
         });
-        asked.await.map_err(|err| err.to_string())?
+        task.await.map_err(|err| err.to_string())?
     }
 
     /// Id of the cluster to which the node at an address belongs. Empty: it has none yet.
-    pub async fn cluster_at(&self, address: &str) -> Result<String, HelloError> {
+    pub async fn cluster_id_at(&self, address: &str) -> Result<String, HandshakeError> {
         let (shared, address) = (Arc::clone(&self.shared), address.to_owned());
-        let asked = self.shared.runtime.spawn(async move { shared.open(&address, None, (Purpose::Join, ""), &Race::default()).await });
-        Ok(asked.await.map_err(io::Error::other)??.1.cluster)
+        let task =
+            self.shared.runtime.spawn(async move { shared.dial(&address, None, (Purpose::Join, ""), &HandshakeLock::default()).await });
+        Ok(task.await.map_err(io::Error::other)??.1.cluster)
     }
 }
 
@@ -372,47 +373,52 @@ impl Shared {
     }
 
     /// State of this node, to be sent to the others.
-    pub(super) fn of_us(&self) -> pb::State {
-        let state = self.desk.get().map(|desk| desk.of_us()).unwrap_or_default();
-        let connected: Vec<NodeId> = self.callers.lock().keys().copied().collect();
-        let place = |node: NodeId| Some((node.0.into(), self.places.borrow().reached(node)?.to_owned()));
-        let reached = connected.into_iter().filter_map(place).collect();
-        self.processes.of_us(pb::State { life: self.lives.ours, reached, unix_ms: self.unix_ms(), ..state })
+    pub(super) fn local_state(&self) -> pb::State {
+        let state = self.handler.get().map(|handler| handler.local_state()).unwrap_or_default();
+        let connected: Vec<NodeId> = self.clients.lock().keys().copied().collect();
+        let address_entry = |node: NodeId| Some((node.0.into(), self.address_book.borrow().last_good(node)?.to_owned()));
+        let last_good = connected.into_iter().filter_map(address_entry).collect();
+        self.processes.fill_state(pb::State { life: self.incarnations.local, reached: last_good, unix_ms: self.unix_ms(), ..state })
     }
 
     /// Proposes a command of the node group for another node.
-    pub(super) async fn operate(&self, command: Bytes) -> Option<Bytes> {
-        self.desk.get()?.operate(command).await
+    pub(super) async fn propose(&self, command: Bytes) -> Option<Bytes> {
+        self.handler.get()?.propose(command).await
     }
 
     pub(super) fn members(&self) -> Vec<NodeId> {
-        self.neighbours.borrow().iter().flatten().map(|known| known.node).collect()
+        self.peers.borrow().iter().flatten().map(|peer| peer.node).collect()
     }
 
     /// Answers a node that asks to join.
     pub(super) async fn join(&self, request: pb::JoinRequest) -> pb::JoinReply {
-        match self.desk.get() {
-            Some(desk) => desk.join(request).await,
+        match self.handler.get() {
+            Some(handler) => handler.join(request).await,
             // This node is still starting. If it has a cluster, the reply is empty, and the other node asks again.
-            None => pb::JoinReply { empty: self.cluster.lock().is_empty(), ..pb::JoinReply::default() },
+            None => pb::JoinReply { empty: self.cluster_id.lock().is_empty(), ..pb::JoinReply::default() },
         }
     }
 
-    pub(super) fn side(&self, purpose: Purpose, binding: Binding) -> Side<'_> {
+    pub(super) fn new_handshake(&self, purpose: Purpose, channel_binding: ChannelBinding) -> Handshake<'_> {
         let settings = &self.settings;
         let hello = pb::Hello {
-            cluster: self.cluster.lock().clone(),
+            cluster: self.cluster_id.lock().clone(),
             node: settings.node.0.into(),
             purpose: purpose.into(),
             lease_ms: lease_ms(settings),
-            life: self.lives.ours,
+            life: self.incarnations.local,
             ..pb::Hello::default()
         };
-        Side { hello, token: &settings.token, binding }
+        Handshake { hello, token: &settings.token, channel_binding }
     }
 
     /// Opens a connection. If `target` is set, only that node may answer.
-    pub(super) async fn connect(&self, address: &str, target: Option<NodeId>, purpose: Purpose) -> Result<Box<dyn Wire>, HelloError> {
+    pub(super) async fn connect(
+        &self,
+        address: &str,
+        target: Option<NodeId>,
+        purpose: Purpose,
+    ) -> Result<Box<dyn PeerStream>, HandshakeError> {
         self.connect_with(address, target, (purpose, "")).await
     }
 
@@ -422,49 +428,49 @@ impl Shared {
         address: &str,
         target: Option<NodeId>,
         purpose: (Purpose, &str),
-    ) -> Result<Box<dyn Wire>, HelloError> {
-        self.open(address, target, purpose, &Race::default()).await.map(|(wire, _)| wire)
+    ) -> Result<Box<dyn PeerStream>, HandshakeError> {
+        self.dial(address, target, purpose, &HandshakeLock::default()).await.map(|(conn, _)| conn)
     }
 
-    /// Opens a connection, and returns it with the description of the other side. Parallel attempts share the lock `race`, so that only one at a time
+    /// Opens a connection, and returns it with the description of the other side. Parallel attempts share the lock `handshake_lock`, so that only one at a time
     /// completes the handshake. This is needed because the other side closes older connections from this node when it accepts a new one.
-    pub(super) async fn open(
+    pub(super) async fn dial(
         &self,
         address: &str,
         target: Option<NodeId>,
         (purpose, process): (Purpose, &str),
-        race: &Race,
-    ) -> Result<(Box<dyn Wire>, pb::Hello), HelloError> {
+        handshake_lock: &HandshakeLock,
+    ) -> Result<(Box<dyn PeerStream>, pb::Hello), HandshakeError> {
         let opening = async {
-            let mut socket = TcpStream::connect(address).await.map_err(unreached)?;
-            tune(&socket, purpose)?;
-            hello::begin(&mut socket, true, self.settings.insecure).await?;
-            let (mut wire, binding): (Box<dyn Wire>, Binding) = match &self.seal {
-                Some(seal) => seal.connect(socket).await?,
-                None => (Box::new(socket), Binding::default()),
+            let mut socket = TcpStream::connect(address).await.map_err(explain_connect_error)?;
+            set_socket_timeouts(&socket, purpose)?;
+            handshake::exchange_preamble(&mut socket, true, self.settings.insecure).await?;
+            let (mut conn, channel_binding): (Box<dyn PeerStream>, ChannelBinding) = match &self.tls {
+                Some(tls) => tls.connect(socket).await?,
+                None => (Box::new(socket), ChannelBinding::default()),
             };
-            let mut side = self.side(purpose, binding);
-            process.clone_into(&mut side.hello.target);
-            let hellos = side.ask(&mut wire).await?;
-            let answers = hellos.other.node;
-            if let Some(meant) = target.filter(|target| answers != u32::from(target.0)) {
-                return Err(HelloError::Another { answers, meant });
+            let mut handshake = self.new_handshake(purpose, channel_binding);
+            process.clone_into(&mut handshake.hello.target);
+            let hellos = handshake.exchange_hellos(&mut conn).await?;
+            let actual = hellos.peer_hello.node;
+            if let Some(expected) = target.filter(|target| actual != u32::from(target.0)) {
+                return Err(HandshakeError::WrongNode { actual, expected });
             }
-            let _ahead = race.lock().await;
-            let hello = side.greet(&mut wire, hellos).await?;
+            let _guard = handshake_lock.lock().await;
+            let hello = handshake.exchange_proofs(&mut conn, hellos).await?;
             if let Some(target) = target {
-                self.lives.hear(target, purpose, hello.life);
+                self.incarnations.record_accepted(target, purpose, hello.life);
             }
-            Ok((wire, hello))
+            Ok((conn, hello))
         };
-        let late =
-            |_| HelloError::Io(io::Error::new(io::ErrorKind::TimedOut, "no answer within 3 s: look at the address and at firewalls"));
-        tokio::time::timeout(PEER_HELLO_MAX, opening).await.map_err(late)?
+        let timeout_error =
+            |_| HandshakeError::Io(io::Error::new(io::ErrorKind::TimedOut, "no answer within 3 s: look at the address and at firewalls"));
+        tokio::time::timeout(PEER_HANDSHAKE_TIMEOUT, opening).await.map_err(timeout_error)?
     }
 }
 
 /// Adds advice for the operator to an error of a connection attempt.
-fn unreached(err: io::Error) -> io::Error {
+fn explain_connect_error(err: io::Error) -> io::Error {
     let text = match err.kind() {
         io::ErrorKind::ConnectionRefused => {
             "nothing listens there: start the node, with cluster.token or cluster.initNodes, which open its port"
@@ -477,18 +483,18 @@ fn unreached(err: io::Error) -> io::Error {
     io::Error::new(err.kind(), text)
 }
 
-pub(super) fn lease_ms(settings: &Settings) -> u64 {
+pub(super) fn lease_ms(settings: &LinkSettings) -> u64 {
     u64::try_from(settings.lease.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Sets timeouts that end the connection when the other machine acknowledges nothing for a while, for example because it has lost power.
-pub(super) fn tune(socket: &TcpStream, purpose: Purpose) -> io::Result<()> {
+pub(super) fn set_socket_timeouts(socket: &TcpStream, purpose: Purpose) -> io::Result<()> {
     use rustix::net::sockopt;
     socket.set_nodelay(true)?;
     sockopt::set_socket_keepalive(socket, true)?;
     sockopt::set_tcp_keepidle(socket, Duration::from_secs(5))?;
     sockopt::set_tcp_keepintvl(socket, Duration::from_secs(1))?;
-    let unacked = if purpose == Purpose::Peer { PEER_UNACKED_MAX } else { PEER_UNACKED_MAX * 10 };
-    sockopt::set_tcp_user_timeout(socket, u32::try_from(unacked.as_millis()).unwrap_or(u32::MAX))?;
+    let user_timeout = if purpose == Purpose::Peer { PEER_TCP_USER_TIMEOUT } else { PEER_TCP_USER_TIMEOUT * 10 };
+    sockopt::set_tcp_user_timeout(socket, u32::try_from(user_timeout.as_millis()).unwrap_or(u32::MAX))?;
     Ok(())
 }

@@ -7,41 +7,41 @@ use std::path::PathBuf;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use wk_lifecycle::Home;
+use wk_lifecycle::ServingLease;
 use wk_proto::cluster::v1::MetRequest;
 use wk_proto::node::v1::{Instance, Table};
 use wk_proto::peer::v1::State;
 use wk_types::{Daemon, Incarnation, InstanceName, NodeId};
 
-use crate::node::troubles::of_processes;
+use crate::node::process_problems::process_problems;
 
 /// Processes of this node, with signals for changes here and on other nodes.
 #[derive(Debug, Default)]
-pub struct Processes {
-    ours: Mutex<Ours>,
+pub struct ProcessDirectory {
+    local: Mutex<LocalProcesses>,
     /// Signals that the other nodes should get our state at once.
-    told: watch::Sender<()>,
+    local_changed: watch::Sender<()>,
     /// Signals that another node has reported a change.
-    heard: watch::Sender<()>,
+    remote_changed: watch::Sender<()>,
 }
 
 #[derive(Debug, Default)]
-struct Ours {
+struct LocalProcesses {
     table: Option<Table>,
-    /// State that was last written to the file for the other local daemons, see [`crate::home`]. `None`: none yet.
-    noted: Option<Noted>,
+    /// State that was last written to the file for the other local daemons, see [`crate::serving_node`]. `None`: none yet.
+    lease_info: Option<LeaseInfo>,
     /// Gateways on other nodes to which this node delivers.
     gateways: HashMap<u32, Incarnation>,
     /// Last report of each process, by incarnation. It may arrive after the process has ended.
-    met: HashMap<Incarnation, MetRequest>,
+    reports: HashMap<Incarnation, MetRequest>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Noted {
+struct LeaseInfo {
     /// This node serves, so no other node delivers to its gateway.
-    serves: bool,
+    is_serving: bool,
     /// How often the clients of this node were declared lost.
-    losses: u64,
+    session_losses: u64,
 }
 
 /// Whether a row is a gateway that may have clients.
@@ -49,7 +49,7 @@ pub(crate) fn is_gateway(row: &Instance) -> bool {
     row.incarnation != 0 && row.name.parse::<InstanceName>().is_ok_and(|name| name.daemon == Daemon::Gateway)
 }
 
-impl Ours {
+impl LocalProcesses {
     /// Incarnation of this node's gateway. A node has only one gateway.
     fn gateway(&self) -> Option<Incarnation> {
         let mut rows = self.table.iter().flat_map(|table| &table.instances);
@@ -57,35 +57,37 @@ impl Ours {
     }
 }
 
-impl Processes {
+impl ProcessDirectory {
     /// Sets the table of processes of this node.
-    pub fn show(&self, table: Table) {
-        let mut ours = self.ours.lock();
-        let has = |table: &Table, life: Incarnation| table.instances.iter().any(|row| row.incarnation == life);
-        let Ours { table: before, met, .. } = &mut *ours;
-        met.retain(|life, _| has(&table, *life) || !before.as_ref().is_some_and(|before| has(before, *life)));
-        *before = Some(table);
-        drop(ours);
-        self.told.send_replace(());
+    pub fn set_table(&self, table: Table) {
+        let mut local = self.local.lock();
+        let contains = |table: &Table, incarnation: Incarnation| table.instances.iter().any(|row| row.incarnation == incarnation);
+        let LocalProcesses { table: previous, reports, .. } = &mut *local;
+        reports.retain(|incarnation, _| {
+            contains(&table, *incarnation) || !previous.as_ref().is_some_and(|previous| contains(previous, *incarnation))
+        });
+        *previous = Some(table);
+        drop(local);
+        self.local_changed.send_replace(());
     }
 
-    /// Records the state that was just written to the file for the other local daemons. `us`: this node.
-    pub fn go_by(&self, home: &Home, us: NodeId) {
-        let noted = Some(Noted { serves: home.node == us.0, losses: home.losses.into() });
-        if std::mem::replace(&mut self.ours.lock().noted, noted) != noted {
-            self.told.send_replace(());
+    /// Records the state that was just written to the file for the other local daemons. `local_id`: this node.
+    pub fn record_lease(&self, lease: &ServingLease, local_id: NodeId) {
+        let lease_info = Some(LeaseInfo { is_serving: lease.serving_node == local_id.0, session_losses: lease.session_losses.into() });
+        if std::mem::replace(&mut self.local.lock().lease_info, lease_info) != lease_info {
+            self.local_changed.send_replace(());
         }
     }
 
     /// Records which tables of other nodes a process has applied.
-    pub fn meet(&self, mut said: MetRequest) {
-        let mut ours = self.ours.lock();
-        let before = ours.met.get(&said.incarnation).and_then(|before| before.losses);
+    pub fn record_report(&self, mut report: MetRequest) {
+        let mut local = self.local.lock();
+        let previous = local.reports.get(&report.incarnation).and_then(|previous| previous.losses);
         // UNTIL 0.4: a gateway of an earlier release does not report `losses`.
-        said.losses = said.losses.or(before).or(ours.noted.map(|noted| noted.losses));
-        ours.met.insert(said.incarnation, said);
-        drop(ours);
-        self.told.send_replace(());
+        report.losses = report.losses.or(previous).or(local.lease_info.map(|lease_info| lease_info.session_losses));
+        local.reports.insert(report.incarnation, report);
+        drop(local);
+        self.local_changed.send_replace(());
     }
 
     /// Adds the processes of this node to its state.
@@ -93,57 +95,57 @@ impl Processes {
     /// A gateway is listed only if it started after the clients of this node were last declared lost. An older gateway is about to end. Until then it
     /// must get no new messages: its clients will later fetch only messages after their newest one, so they would never get the messages that they
     /// missed.
-    pub(super) fn of_us(&self, state: State) -> State {
-        let ours = self.ours.lock();
-        let (mut table, gateways) = (ours.table.clone(), ours.gateways.clone());
-        let state = State { troubles: ours.table.as_ref().map(of_processes).unwrap_or_default(), ..state };
-        let (Some(Noted { serves, losses }), Some(known)) = (ours.noted, &mut table) else {
+    pub(super) fn fill_state(&self, state: State) -> State {
+        let local = self.local.lock();
+        let (mut table, gateways) = (local.table.clone(), local.gateways.clone());
+        let state = State { troubles: local.table.as_ref().map(process_problems).unwrap_or_default(), ..state };
+        let (Some(LeaseInfo { is_serving, session_losses }), Some(local_table)) = (local.lease_info, &mut table) else {
             return State { table, gateways, begins: true, ..state };
         };
-        // After a restart of this daemon the gateway has to report `losses` again. Until then it is unknown whether its clients were declared lost.
-        let gateway = ours.gateway();
-        let word = gateway.and_then(|life| ours.met.get(&life));
-        let begins = !serves && gateway.is_some() && word.is_none();
-        let counts = begins || serves || word.is_some_and(|said| said.losses == Some(losses));
-        known.instances.retain(|row| counts || !is_gateway(row));
-        let met = word.filter(|_| counts).map(|said| said.tables.clone()).unwrap_or_default();
-        State { table, losses, met, begins, gateways, ..state }
+        // After a restart of this daemon the gateway has to report `session_losses` again. Until then it is unknown whether its clients were declared lost.
+        let gateway = local.gateway();
+        let gateway_report = gateway.and_then(|incarnation| local.reports.get(&incarnation));
+        let starting = !is_serving && gateway.is_some() && gateway_report.is_none();
+        let is_listed = starting || is_serving || gateway_report.is_some_and(|report| report.losses == Some(session_losses));
+        local_table.instances.retain(|row| is_listed || !is_gateway(row));
+        let applied_epochs = gateway_report.filter(|_| is_listed).map(|report| report.tables.clone()).unwrap_or_default();
+        State { table, losses: session_losses, met: applied_epochs, begins: starting, gateways, ..state }
     }
 
     /// Records the gateways on other nodes to which this node now delivers.
-    pub fn deliver_to(&self, gateways: HashMap<u32, Incarnation>) {
-        let before = std::mem::replace(&mut self.ours.lock().gateways, gateways.clone());
-        if before != gateways {
-            self.told.send_replace(());
+    pub fn set_remote_gateways(&self, gateways: HashMap<u32, Incarnation>) {
+        let previous = std::mem::replace(&mut self.local.lock().gateways, gateways.clone());
+        if previous != gateways {
+            self.local_changed.send_replace(());
         }
     }
 
     #[must_use]
     pub fn gateway(&self) -> Option<Incarnation> {
-        self.ours.lock().gateway()
+        self.local.lock().gateway()
     }
 
     /// Link socket of a process on this node.
     pub(super) fn socket_of(&self, process: &str) -> Option<PathBuf> {
-        let ours = self.ours.lock();
-        let row = ours.table.as_ref()?.instances.iter().find(|row| row.name == process && !row.link_socket.is_empty())?;
+        let local = self.local.lock();
+        let row = local.table.as_ref()?.instances.iter().find(|row| row.name == process && !row.link_socket.is_empty())?;
         Some(PathBuf::from(&row.link_socket))
     }
 
     /// Signals that another node has reported a change.
-    pub(super) fn ring(&self) {
-        self.heard.send_replace(());
+    pub(super) fn notify_remote_change(&self) {
+        self.remote_changed.send_replace(());
     }
 
     /// Signals when the other nodes should get our state at once.
-    pub(super) fn told(&self) -> watch::Receiver<()> {
-        self.told.subscribe()
+    pub(super) fn local_changed(&self) -> watch::Receiver<()> {
+        self.local_changed.subscribe()
     }
 
     /// Signals when another node has reported a change of its processes.
     #[must_use]
-    pub fn heard(&self) -> watch::Receiver<()> {
-        self.heard.subscribe()
+    pub fn remote_changed(&self) -> watch::Receiver<()> {
+        self.remote_changed.subscribe()
     }
 }
 
@@ -151,72 +153,72 @@ impl Processes {
 mod tests {
     use super::*;
 
-    const US: NodeId = NodeId(2);
+    const LOCAL_ID: NodeId = NodeId(2);
 
     /// Returns what this node reports about its gateway: how often its clients were declared lost, its incarnation if it is listed, and whether the
     /// report is still provisional.
-    fn said(processes: &Processes) -> (u64, Option<u64>, bool) {
-        let State { table, losses, begins, .. } = processes.of_us(State::default());
-        let named = table.iter().flat_map(|table| &table.instances).find(|row| is_gateway(row));
-        (losses, named.map(|row| row.incarnation), begins)
+    fn summary(processes: &ProcessDirectory) -> (u64, Option<u64>, bool) {
+        let State { table, losses: session_losses, begins: starting, .. } = processes.fill_state(State::default());
+        let gateway_row = table.iter().flat_map(|table| &table.instances).find(|row| is_gateway(row));
+        (session_losses, gateway_row.map(|row| row.incarnation), starting)
     }
 
-    fn show(processes: &Processes, incarnation: u64) {
+    fn set_gateway(processes: &ProcessDirectory, incarnation: u64) {
         let row = |name: &str, incarnation| Instance { name: name.into(), incarnation, pid: 5, ..Instance::default() };
-        processes.show(Table { instances: vec![row("api@0", 5), row("gateway@0", incarnation)], ..Table::default() });
+        processes.set_table(Table { instances: vec![row("api@0", 5), row("gateway@0", incarnation)], ..Table::default() });
     }
 
-    fn go_by(processes: &Processes, node: u16, losses: u32) {
-        processes.go_by(&Home { node, losses, ..Home::default() }, US);
+    fn set_lease(processes: &ProcessDirectory, serving_node: u16, session_losses: u32) {
+        processes.record_lease(&ServingLease { serving_node, session_losses, ..ServingLease::default() }, LOCAL_ID);
     }
 
-    fn began(processes: &Processes, incarnation: u64, losses: Option<u64>) {
-        processes.meet(MetRequest { instance: "gateway@0".into(), incarnation, losses, ..MetRequest::default() });
-    }
-
-    #[test]
-    fn a_gateway_is_named_while_its_clients_count() {
-        let processes = Processes::default();
-        show(&processes, 7);
-        assert_eq!(said(&processes), (0, Some(7), true), "nothing is known yet");
-        go_by(&processes, 1, 3);
-        assert_eq!(said(&processes), (3, Some(7), true), "the gateway may be older than this process");
-        began(&processes, 7, Some(3));
-        assert_eq!(said(&processes), (3, Some(7), false));
-        go_by(&processes, 1, 4);
-        assert_eq!(said(&processes), (4, None, false), "its clients are given up");
-        began(&processes, 8, Some(4));
-        show(&processes, 8);
-        began(&processes, 7, Some(3));
-        assert_eq!(said(&processes), (4, Some(8), false), "a late report of an ended gateway is ignored");
+    fn send_report(processes: &ProcessDirectory, incarnation: u64, session_losses: Option<u64>) {
+        processes.record_report(MetRequest { instance: "gateway@0".into(), incarnation, losses: session_losses, ..MetRequest::default() });
     }
 
     #[test]
-    fn a_gateway_that_waits_while_its_node_hears_of_a_loss_is_named_when_it_begins() {
-        let processes = Processes::default();
-        go_by(&processes, 1, 0);
-        show(&processes, 7);
-        began(&processes, 7, Some(0));
+    fn gateway_is_listed_until_its_sessions_are_lost() {
+        let processes = ProcessDirectory::default();
+        set_gateway(&processes, 7);
+        assert_eq!(summary(&processes), (0, Some(7), true), "nothing is known yet");
+        set_lease(&processes, 1, 3);
+        assert_eq!(summary(&processes), (3, Some(7), true), "the gateway may be older than this process");
+        send_report(&processes, 7, Some(3));
+        assert_eq!(summary(&processes), (3, Some(7), false));
+        set_lease(&processes, 1, 4);
+        assert_eq!(summary(&processes), (4, None, false), "its clients are given up");
+        send_report(&processes, 8, Some(4));
+        set_gateway(&processes, 8);
+        send_report(&processes, 7, Some(3));
+        assert_eq!(summary(&processes), (4, Some(8), false), "a late report of an ended gateway is ignored");
+    }
+
+    #[test]
+    fn gateway_started_after_session_loss_is_listed() {
+        let processes = ProcessDirectory::default();
+        set_lease(&processes, 1, 0);
+        set_gateway(&processes, 7);
+        send_report(&processes, 7, Some(0));
         // The node was cut off, so its gateway has ended. The next gateway waits for a serving node. Only then does the log show that the clients
         // were declared lost.
-        show(&processes, 8);
-        go_by(&processes, 1, 1);
-        began(&processes, 8, Some(1));
-        assert_eq!(said(&processes), (1, Some(8), false));
+        set_gateway(&processes, 8);
+        set_lease(&processes, 1, 1);
+        send_report(&processes, 8, Some(1));
+        assert_eq!(summary(&processes), (1, Some(8), false));
     }
 
     #[test]
-    fn the_node_that_serves_hides_nothing_and_an_earlier_gateway_counts_from_its_first_word_on() {
-        let processes = Processes::default();
-        show(&processes, 7);
-        go_by(&processes, US.0, 0);
-        assert_eq!(said(&processes), (0, Some(7), false));
-        go_by(&processes, 1, 0);
-        assert!(said(&processes).2, "now another node serves");
-        began(&processes, 7, None);
-        assert_eq!(said(&processes), (0, Some(7), false));
-        go_by(&processes, 1, 1);
-        began(&processes, 7, None);
-        assert_eq!(said(&processes).1, None);
+    fn serving_node_and_legacy_gateways_are_listed() {
+        let processes = ProcessDirectory::default();
+        set_gateway(&processes, 7);
+        set_lease(&processes, LOCAL_ID.0, 0);
+        assert_eq!(summary(&processes), (0, Some(7), false));
+        set_lease(&processes, 1, 0);
+        assert!(summary(&processes).2, "now another node serves");
+        send_report(&processes, 7, None);
+        assert_eq!(summary(&processes), (0, Some(7), false));
+        set_lease(&processes, 1, 1);
+        send_report(&processes, 7, None);
+        assert_eq!(summary(&processes).1, None);
     }
 }

@@ -23,28 +23,28 @@ use wk_proto::peer::v1::Purpose;
 use wk_types::{InstanceName, NodeId};
 
 use super::links::Shared;
-use super::secure::Wire;
-use crate::limits::{TUNNEL_BYTES, TUNNEL_HANDSHAKES_MAX, TUNNELS_MAX};
+use super::tls::PeerStream;
+use crate::limits::{TUNNEL_BUFFER_BYTES, TUNNEL_HANDSHAKES_MAX, TUNNELS_MAX};
 
 /// Process on another node.
-pub type Far = (NodeId, InstanceName);
+pub type RemoteProcessId = (NodeId, InstanceName);
 
 /// Thread of all tunnels, and the local sockets.
 pub(super) struct Tunnels {
     runtime: Handle,
     stop: CancellationToken,
     thread: Mutex<Option<JoinHandle<()>>>,
-    sockets: Mutex<HashMap<Far, Open>>,
-    room: Arc<Semaphore>,
+    sockets: Mutex<HashMap<RemoteProcessId, LocalSocket>>,
+    permits: Arc<Semaphore>,
 }
 
 /// Local socket that accepts connections.
-struct Open {
+struct LocalSocket {
     path: PathBuf,
-    _served: AbortOnDropHandle<()>,
+    _accept_task: AbortOnDropHandle<()>,
 }
 
-impl Drop for Open {
+impl Drop for LocalSocket {
     fn drop(&mut self) {
         // The error is ignored: the next start of this daemon replaces the file.
         drop(fs::remove_file(&self.path));
@@ -54,10 +54,10 @@ impl Drop for Open {
 impl Tunnels {
     pub(super) fn open() -> io::Result<Self> {
         let (runtime, stop) = (Builder::new_current_thread().enable_all().build()?, CancellationToken::new());
-        let (handle, ended) = (runtime.handle().clone(), stop.clone());
-        let thread = std::thread::Builder::new().name("wk-tunnels".into()).spawn(move || runtime.block_on(ended.cancelled()))?;
-        let room = Arc::new(Semaphore::new(TUNNELS_MAX));
-        Ok(Self { runtime: handle, stop, thread: Mutex::new(Some(thread)), sockets: Mutex::default(), room })
+        let (handle, stopped) = (runtime.handle().clone(), stop.clone());
+        let thread = std::thread::Builder::new().name("wk-tunnels".into()).spawn(move || runtime.block_on(stopped.cancelled()))?;
+        let permits = Arc::new(Semaphore::new(TUNNELS_MAX));
+        Ok(Self { runtime: handle, stop, thread: Mutex::new(Some(thread)), sockets: Mutex::default(), permits })
     }
 
     /// Runtime of the thread. It also does the handshakes of new connections.
@@ -76,12 +76,12 @@ impl Tunnels {
 }
 
 /// Opens all wanted sockets that are missing, and closes the others.
-pub(super) fn keep(shared: &Arc<Shared>, wanted: HashMap<Far, PathBuf>) -> io::Result<()> {
+pub(super) fn sync_sockets(shared: &Arc<Shared>, desired: HashMap<RemoteProcessId, PathBuf>) -> io::Result<()> {
     let tunnels = &shared.tunnels;
     let mut sockets = tunnels.sockets.lock();
-    sockets.retain(|far, open| wanted.get(far) == Some(&open.path));
-    for (far, path) in wanted {
-        if sockets.contains_key(&far) {
+    sockets.retain(|target, socket| desired.get(target) == Some(&socket.path));
+    for (target, path) in desired {
+        if sockets.contains_key(&target) {
             continue;
         }
         match fs::remove_file(&path) {
@@ -90,65 +90,70 @@ pub(super) fn keep(shared: &Arc<Shared>, wanted: HashMap<Far, PathBuf>) -> io::R
         }
         let listener = UnixListener::bind(&path)?;
         listener.set_nonblocking(true)?;
-        let served = tunnels.runtime.spawn(serve(Arc::clone(shared), far, listener));
-        sockets.insert(far, Open { path, _served: AbortOnDropHandle::new(served) });
+        let accept_task = tunnels.runtime.spawn(accept_loop(Arc::clone(shared), target, listener));
+        sockets.insert(target, LocalSocket { path, _accept_task: AbortOnDropHandle::new(accept_task) });
     }
     Ok(())
 }
 
-async fn serve(shared: Arc<Shared>, far: Far, listener: UnixListener) {
+async fn accept_loop(shared: Arc<Shared>, target: RemoteProcessId, listener: UnixListener) {
     let listener = match tokio::net::UnixListener::from_std(listener) {
         Ok(listener) => listener,
         Err(err) => return tracing::error!(%err, "a tunnel cannot be used"),
     };
-    let mut incoming = Box::pin(wk_rpc::serve::accepted(listener));
+    let mut incoming = Box::pin(wk_rpc::serve::accept_allowed(listener));
     // If all connections of a burst began their handshakes at once, the other node would abort most of them.
     let handshakes = Arc::new(Semaphore::new(TUNNEL_HANDSHAKES_MAX));
     while let Ok(handshake) = Arc::clone(&handshakes).acquire_owned().await
-        && let Some(Ok(near)) = incoming.next().await
+        && let Some(Ok(local)) = incoming.next().await
     {
         // If there are too many tunnels, the connection is dropped, and the client dials again.
-        let Ok(room) = Arc::clone(&shared.tunnels.room).try_acquire_owned() else { continue };
+        let Ok(permit) = Arc::clone(&shared.tunnels.permits).try_acquire_owned() else { continue };
         let shared = Arc::clone(&shared);
         tokio::spawn(async move {
-            let ended = lead(&shared, far, near, handshake).await;
-            tracing::debug!(node = %far.0, process = %far.1, ?ended, "a tunnel has ended");
-            drop(room);
+            let result = forward_outbound(&shared, target, local, handshake).await;
+            tracing::debug!(node = %target.0, process = %target.1, ?result, "a tunnel has ended");
+            drop(permit);
         });
     }
 }
 
 /// Forwards one local connection to the other node.
-async fn lead(shared: &Shared, (node, process): Far, mut near: UnixStream, handshake: OwnedSemaphorePermit) -> io::Result<(u64, u64)> {
+async fn forward_outbound(
+    shared: &Shared,
+    (node, process): RemoteProcessId,
+    mut local: UnixStream,
+    handshake: OwnedSemaphorePermit,
+) -> io::Result<(u64, u64)> {
     let address = shared.address_of(node).ok_or(io::ErrorKind::HostUnreachable)?;
-    let wire = shared.connect_with(&address, Some(node), (Purpose::Tunnel, &process.to_string())).await;
+    let conn = shared.connect_with(&address, Some(node), (Purpose::Tunnel, &process.to_string())).await;
     drop(handshake);
-    let mut wire = wire.map_err(io::Error::other)?;
-    copy_bidirectional_with_sizes(&mut near, &mut wire, TUNNEL_BYTES, TUNNEL_BYTES).await
+    let mut conn = conn.map_err(io::Error::other)?;
+    copy_bidirectional_with_sizes(&mut local, &mut conn, TUNNEL_BUFFER_BYTES, TUNNEL_BUFFER_BYTES).await
 }
 
 /// Moves a socket to the runtime of the calling thread.
-pub(super) fn move_here(socket: &mut TcpStream) -> io::Result<()> {
-    let same = socket.as_fd().try_clone_to_owned()?;
-    *socket = TcpStream::from_std(same.into())?;
+pub(super) fn move_to_current_runtime(socket: &mut TcpStream) -> io::Result<()> {
+    let duplicate = socket.as_fd().try_clone_to_owned()?;
+    *socket = TcpStream::from_std(duplicate.into())?;
     Ok(())
 }
 
 /// Forwards a connection of another node to a process on this node.
-pub(super) fn lead_on(shared: &Arc<Shared>, process: &str, mut wire: Box<dyn Wire>) {
-    let (Some(socket), Ok(room)) = (shared.processes.socket_of(process), Arc::clone(&shared.tunnels.room).try_acquire_owned()) else {
+pub(super) fn forward_inbound(shared: &Arc<Shared>, process: &str, mut conn: Box<dyn PeerStream>) {
+    let (Some(socket), Ok(permit)) = (shared.processes.socket_of(process), Arc::clone(&shared.tunnels.permits).try_acquire_owned()) else {
         return tracing::debug!(process, "a tunnel leads nowhere now");
     };
     let process = process.to_owned();
     shared.tunnels.runtime.spawn(async move {
-        let led = async {
-            move_here(wire.socket())?;
-            let mut near = UnixStream::connect(socket).await?;
-            copy_bidirectional_with_sizes(&mut near, &mut wire, TUNNEL_BYTES, TUNNEL_BYTES).await
+        let forwarding = async {
+            move_to_current_runtime(conn.socket())?;
+            let mut local = UnixStream::connect(socket).await?;
+            copy_bidirectional_with_sizes(&mut local, &mut conn, TUNNEL_BUFFER_BYTES, TUNNEL_BUFFER_BYTES).await
         };
-        let ended = led.await;
-        tracing::debug!(process, ?ended, "a tunnel of another node has ended");
-        drop(room);
+        let result = forwarding.await;
+        tracing::debug!(process, ?result, "a tunnel of another node has ended");
+        drop(permit);
     });
 }
 
@@ -160,21 +165,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_socket_that_has_moved_does_without_the_thread_that_accepted_it() {
+    fn moved_socket_outlives_the_accepting_runtime() {
         let [first, second] = [0, 1].map(|_| Builder::new_current_thread().enable_all().build().unwrap());
-        let (mut near, far) = first.block_on(async {
+        let (mut local, remote) = first.block_on(async {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let far = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-            (listener.accept().await.unwrap().0, far.into_std().unwrap())
+            let remote = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            (listener.accept().await.unwrap().0, remote.into_std().unwrap())
         });
-        second.block_on(async { move_here(near.socket()).unwrap() });
+        second.block_on(async { move_to_current_runtime(local.socket()).unwrap() });
         drop(first);
         second.block_on(async {
-            let mut far = TcpStream::from_std(far).unwrap();
-            far.write_all(b"word").await.unwrap();
-            let mut read = [0; 4];
-            near.read_exact(&mut read).await.unwrap();
-            assert_eq!(&read, b"word");
+            let mut remote = TcpStream::from_std(remote).unwrap();
+            remote.write_all(b"word").await.unwrap();
+            let mut buf = [0; 4];
+            local.read_exact(&mut buf).await.unwrap();
+            assert_eq!(&buf, b"word");
         });
     }
 }

@@ -18,14 +18,14 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Fills limits that are not set with those of `wider`.
+    /// Fills limits that are not set with those of `fallback`.
     #[must_use]
-    pub fn or(self, wider: Self) -> Self {
-        Self { age_s: self.age_s.or(wider.age_s), count: self.count.or(wider.count), bytes: self.bytes.or(wider.bytes) }
+    pub fn or(self, fallback: Self) -> Self {
+        Self { age_s: self.age_s.or(fallback.age_s), count: self.count.or(fallback.count), bytes: self.bytes.or(fallback.bytes) }
     }
 
     /// Whether these limits remove nothing.
-    pub fn is_off(&self) -> bool {
+    pub fn is_unlimited(&self) -> bool {
         [self.age_s, self.count, self.bytes].iter().all(|limit| limit.unwrap_or(0) == 0)
     }
 }
@@ -44,69 +44,71 @@ impl From<Limits> for pb::RetentionRow {
 
 /// Limits in the configuration, and the times that control their use.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Settings {
+pub struct RetentionSettings {
     /// Limits of every channel.
-    pub all: Limits,
+    pub global: Limits,
     /// Limits of channels of a type.
-    pub types: BTreeMap<u8, Limits>,
+    pub by_type: BTreeMap<u8, Limits>,
     /// Limit for the size of all messages in files. 0: no limit. Unit: bytes.
-    pub total_bytes: u64,
+    pub total_bytes_max: u64,
     /// Limits never remove messages younger than this, because senders may still resend them. One hour, except in tests. The channels are checked six
     /// times in this period, or 60 times while `total_bytes` is exceeded.
-    pub hour: Duration,
+    pub min_age: Duration,
     /// A temporary channel that was not used for this time is removed with all its rows.
-    pub temporary: Duration,
+    pub temp_channel_ttl: Duration,
 }
 
-impl Default for Settings {
+impl Default for RetentionSettings {
     /// Keeps everything.
     fn default() -> Self {
-        Self::of(&Retention::default())
+        Self::from_config(&Retention::default())
     }
 }
 
-impl Settings {
+impl RetentionSettings {
     /// Takes the settings from a configuration.
-    pub fn of(config: &Retention) -> Self {
+    pub fn from_config(config: &Retention) -> Self {
         let limits = |age: Option<Exact<Duration>>, count: Option<Exact<u64>>, bytes: Option<Exact<ByteSize>>| Limits {
             age_s: age.map(|age| age.0.as_secs()),
             count: count.map(|count| count.0),
             bytes: bytes.map(|bytes| bytes.0.0),
         };
-        let of_type = |(kind, own): (u8, &wk_config::RetentionOfType)| (kind, limits(own.max_age, own.max_count, own.max_bytes));
+        let type_limits = |(channel_type, overrides): (u8, &wk_config::RetentionOfType)| {
+            (channel_type, limits(overrides.max_age, overrides.max_count, overrides.max_bytes))
+        };
         Self {
-            all: limits(config.max_age, config.max_count, config.max_bytes),
-            types: config.types.each().map(of_type).filter(|(_, limits)| *limits != Limits::default()).collect(),
-            total_bytes: config.total_bytes.map_or(0, |bytes| bytes.0.0),
-            hour: Duration::from_secs(3600),
-            temporary: Duration::from_secs(30 * 86_400),
+            global: limits(config.max_age, config.max_count, config.max_bytes),
+            by_type: config.types.iter().map(type_limits).filter(|(_, limits)| *limits != Limits::default()).collect(),
+            total_bytes_max: config.total_bytes.map_or(0, |bytes| bytes.0.0),
+            min_age: Duration::from_secs(3600),
+            temp_channel_ttl: Duration::from_secs(30 * 86_400),
         }
     }
 
     /// Interval between two checks of all channels.
-    pub fn period(&self) -> Duration {
-        self.hour / 6
+    pub fn sweep_interval(&self) -> Duration {
+        self.min_age / 6
     }
 
-    /// Limits of a channel. `own`: limits that were set for this channel alone.
-    pub fn of_channel(&self, kind: u8, own: Option<Limits>) -> Limits {
-        let of_type = self.types.get(&kind).copied().unwrap_or_default();
-        own.unwrap_or_default().or(of_type).or(self.all)
+    /// Limits of a channel. `overrides`: limits that were set for this channel alone.
+    pub fn limits_for(&self, channel_type: u8, overrides: Option<Limits>) -> Limits {
+        let type_limits = self.by_type.get(&channel_type).copied().unwrap_or_default();
+        overrides.unwrap_or_default().or(type_limits).or(self.global)
     }
 
     /// Whether a channel keeps everything because its own settings, or those of its type, say so. Then the general limits do not apply, and the
-    /// channel does not count for `total_bytes`. `own`: limits that were set for this channel alone.
-    pub fn keeps_everything(&self, kind: u8, own: Option<Limits>) -> bool {
-        let said = own.unwrap_or_default().or(self.types.get(&kind).copied().unwrap_or_default());
-        said != Limits::default() && self.of_channel(kind, own).is_off()
+    /// channel does not count for `total_bytes`. `overrides`: limits that were set for this channel alone.
+    pub fn is_exempt(&self, channel_type: u8, overrides: Option<Limits>) -> bool {
+        let explicit = overrides.unwrap_or_default().or(self.by_type.get(&channel_type).copied().unwrap_or_default());
+        explicit != Limits::default() && self.limits_for(channel_type, overrides).is_unlimited()
     }
 
     /// Channel types for which every channel has to be checked. `None`: all types.
     pub fn limited_types(&self) -> Option<Vec<u8>> {
-        if !self.all.is_off() {
+        if !self.global.is_unlimited() {
             return None;
         }
-        Some(self.types.iter().filter(|(_, limits)| !limits.is_off()).map(|(kind, _)| *kind).collect())
+        Some(self.by_type.iter().filter(|(_, limits)| !limits.is_unlimited()).map(|(channel_type, _)| *channel_type).collect())
     }
 }
 
@@ -115,31 +117,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_nearest_setting_that_says_something_holds() {
+    fn most_specific_limit_wins() {
         let mut config = Retention { max_age: Some(Exact(Duration::from_secs(90 * 86_400))), ..Retention::default() };
         config.types.group.max_count = Some(Exact(1000));
         config.types.live.max_age = Some(Exact(Duration::ZERO));
-        let settings = Settings::of(&config);
-        assert_eq!(settings.of_channel(1, None), Limits { age_s: Some(7_776_000), ..Limits::default() });
-        assert_eq!(settings.of_channel(2, None), Limits { age_s: Some(7_776_000), count: Some(1000), bytes: None });
-        assert!(settings.of_channel(9, None).is_off(), "0 disables a limit");
-        let own = Limits { count: Some(0), bytes: Some(5), age_s: None };
-        assert_eq!(settings.of_channel(2, Some(own)), Limits { age_s: Some(7_776_000), count: Some(0), bytes: Some(5) });
+        let settings = RetentionSettings::from_config(&config);
+        assert_eq!(settings.limits_for(1, None), Limits { age_s: Some(7_776_000), ..Limits::default() });
+        assert_eq!(settings.limits_for(2, None), Limits { age_s: Some(7_776_000), count: Some(1000), bytes: None });
+        assert!(settings.limits_for(9, None).is_unlimited(), "0 disables a limit");
+        let overrides = Limits { count: Some(0), bytes: Some(5), age_s: None };
+        assert_eq!(settings.limits_for(2, Some(overrides)), Limits { age_s: Some(7_776_000), count: Some(0), bytes: Some(5) });
         assert_eq!(settings.limited_types(), None);
         config.max_age = None;
-        assert_eq!(Settings::of(&config).limited_types(), Some(vec![2]));
-        assert_eq!(Settings::of(&Retention::default()).limited_types(), Some(vec![]));
+        assert_eq!(RetentionSettings::from_config(&config).limited_types(), Some(vec![2]));
+        assert_eq!(RetentionSettings::from_config(&Retention::default()).limited_types(), Some(vec![]));
     }
 
     #[test]
-    fn everything_is_kept_where_that_was_said() {
+    fn only_explicitly_unlimited_channels_are_exempt() {
         let zeros = Some(Limits { age_s: Some(0), count: Some(0), bytes: Some(0) });
         let mut config = Retention { max_age: Some(Exact(Duration::from_secs(90))), ..Retention::default() };
         config.types.live.max_age = Some(Exact(Duration::ZERO));
-        let settings = Settings::of(&config);
-        assert!(settings.keeps_everything(2, zeros) && settings.keeps_everything(9, None));
-        assert!(!settings.keeps_everything(2, None) && !settings.keeps_everything(9, Some(Limits { count: Some(5), ..Limits::default() })));
-        assert!(!settings.keeps_everything(2, Some(Limits { count: Some(0), ..Limits::default() })), "the age still limits it");
-        assert!(!Settings::default().keeps_everything(2, None), "no explicit setting");
+        let settings = RetentionSettings::from_config(&config);
+        assert!(settings.is_exempt(2, zeros) && settings.is_exempt(9, None));
+        assert!(!settings.is_exempt(2, None) && !settings.is_exempt(9, Some(Limits { count: Some(5), ..Limits::default() })));
+        assert!(!settings.is_exempt(2, Some(Limits { count: Some(0), ..Limits::default() })), "the age still limits it");
+        assert!(!RetentionSettings::default().is_exempt(2, None), "no explicit setting");
     }
 }

@@ -13,63 +13,63 @@ use wk_raft::Status;
 use wk_store::GroupId;
 use wk_types::NodeId;
 
-use super::{Dispatch, log};
-use crate::backup::{Backups, Part};
-use crate::node::{Shards, Steward};
+use super::{Dispatcher, raft_log};
+use crate::backup::{Backups, PartResult};
+use crate::node::{Reconciler, Shards};
 
 #[derive(Debug, Clone)]
 pub struct AdminService {
-    dispatch: Arc<Dispatch>,
+    dispatcher: Arc<Dispatcher>,
     backups: Arc<Backups>,
-    steward: Option<Steward>,
+    reconciler: Option<Reconciler>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
 
 impl AdminService {
-    /// Creates the service. Its backups end with `stop`, and `tasks` wait for them. `steward`: `None` for a single node.
+    /// Creates the service. Its backups end with `stop`, and `tasks` wait for them. `reconciler`: `None` for a single node.
     pub fn new(
-        dispatch: Arc<Dispatch>,
+        dispatcher: Arc<Dispatcher>,
         backups: Arc<Backups>,
-        steward: Option<Steward>,
+        reconciler: Option<Reconciler>,
         (tasks, stop): (TaskTracker, CancellationToken),
     ) -> Self {
-        Self { dispatch, backups, steward, tasks, stop }
+        Self { dispatcher, backups, reconciler, tasks, stop }
     }
 }
 
 #[tonic::async_trait]
 impl Admin for AdminService {
     async fn status(&self, _request: Request<pb::StatusRequest>) -> Result<Response<pb::StatusReply>, tonic::Status> {
-        let bytes = u64::try_from(self.dispatch.metrics.store.disk_bytes.get()).unwrap_or(0);
-        let (backup_ms, backup_bytes) = self.backups.kept().newest();
-        Ok(Response::new(pb::StatusReply { bytes, backup_ms, backup_bytes, ..status(&self.dispatch.shards) }))
+        let bytes = u64::try_from(self.dispatcher.metrics.store.disk_bytes.get()).unwrap_or(0);
+        let (backup_ms, backup_bytes) = self.backups.last_backup().newest();
+        Ok(Response::new(pb::StatusReply { bytes, backup_ms, backup_bytes, ..status(&self.dispatcher.shards) }))
     }
 
     async fn log(&self, request: Request<pb::LogRequest>) -> Result<Response<pb::LogReply>, tonic::Status> {
         let request = request.into_inner();
         let id = u32::try_from(request.group).ok().map(GroupId);
-        let group = id.and_then(|id| self.dispatch.shards.groups().get(id)).ok_or_else(|| tonic::Status::not_found("no such group"))?;
-        let page = self.dispatch.readers.read(move || log::page(&group, &request)).await;
+        let group = id.and_then(|id| self.dispatcher.shards.groups().get(id)).ok_or_else(|| tonic::Status::not_found("no such group"))?;
+        let page = self.dispatcher.read_pool.read(move || raft_log::read_page(&group, &request)).await;
         page.map(Response::new).map_err(|refusal| tonic::Status::failed_precondition(refusal.detail.into_owned()))
     }
 
-    type BackupStream = ReceiverStream<Part>;
+    type BackupStream = ReceiverStream<PartResult>;
 
     async fn backup(&self, request: Request<pb::BackupRequest>) -> Result<Response<Self::BackupStream>, tonic::Status> {
-        if let Some(steward) = &self.steward {
-            steward.settle().await;
+        if let Some(reconciler) = &self.reconciler {
+            reconciler.wait_until_applied().await;
         }
-        let (parts, ended) = self.backups.begin(&self.dispatch, request.into_inner(), self.stop.clone())?;
-        self.tasks.spawn(ended);
+        let (parts, task) = self.backups.start(&self.dispatcher, request.into_inner(), self.stop.clone())?;
+        self.tasks.spawn(task);
         Ok(Response::new(ReceiverStream::new(parts)))
     }
 
     async fn backup_kept(&self, request: Request<pb::BackupKeptRequest>) -> Result<Response<pb::BackupKeptReply>, tonic::Status> {
         let pb::BackupKeptRequest { moment_ms, bytes, full } = request.into_inner();
         let backups = Arc::clone(&self.backups);
-        let kept = self.dispatch.slow_readers.read(move || Ok(backups.kept().put(moment_ms, bytes))).await;
-        kept.map_err(|refusal| refusal.to_status())?.map_err(|err| tonic::Status::internal(format!("note the backup: {err}")))?;
+        let result = self.dispatcher.slow_read_pool.read(move || Ok(backups.last_backup().record(moment_ms, bytes))).await;
+        result.map_err(|refusal| refusal.to_status())?.map_err(|err| tonic::Status::internal(format!("note the backup: {err}")))?;
         tracing::info!(bytes, full, "a backup was made");
         Ok(Response::new(pb::BackupKeptReply {}))
     }
@@ -86,46 +86,46 @@ pub fn status(shards: &Shards) -> pb::StatusReply {
             let status = group.status();
             pb::Group {
                 id: u64::from(status.group.0),
-                kind: kind(status.group.0).into(),
+                kind: group_kind_name(status.group.0).into(),
                 term: status.term,
                 leader: status.leader.map_or(0, |node| u64::from(node.0)),
                 last_log: status.last_index.unwrap_or(0),
                 applied: status.applied.unwrap_or(0),
                 open: true,
-                copies: copies(&status, shards.groups().node()),
+                copies: replica_states(&status, shards.groups().node()),
             }
         })
         .collect();
-    for channel in shards.channels().iter().filter(|channel| channel.group().is_none()) {
-        let id = u64::from(channel.place().group.0);
+    for channel in shards.channel_groups().iter().filter(|channel| channel.group().is_none()) {
+        let id = u64::from(channel.placement().group.0);
         groups.push(pb::Group { id, kind: "channel".into(), ..pb::Group::default() });
     }
     groups.sort_by_key(|group| group.id);
-    let (node_id, slot_groups) = (u32::from(shards.groups().node().0), u32::from(shards.count()));
+    let (node_id, slot_groups) = (u32::from(shards.groups().node().0), u32::from(shards.shard_count()));
     pb::StatusReply { node_id, slot_groups, groups, ..pb::StatusReply::default() }
 }
 
-/// State of each replica of a group, as far as node `us` knows it.
-fn copies(status: &Status, us: NodeId) -> Vec<pb::Copy> {
-    let leads = status.leader == Some(us);
-    let copy = |node: NodeId, votes| {
+/// State of each replica of a group, as far as node `local_id` knows it.
+fn replica_states(status: &Status, local_id: NodeId) -> Vec<pb::Copy> {
+    let is_leader = status.leader == Some(local_id);
+    let replica = |node: NodeId, is_voter| {
         let follower = status.followers.iter().find(|follower| follower.node == node);
-        let (has, silent) = match follower {
-            None if leads && node == us => (status.last_index, Some(Duration::ZERO)),
+        let (matched_index, silence) = match follower {
+            None if is_leader && node == local_id => (status.last_index, Some(Duration::ZERO)),
             None => (None, None),
-            Some(follower) => (follower.has, follower.silent),
+            Some(follower) => (follower.matched_index, follower.since_last_ack),
         };
-        let silent_ms = silent.map(|silent| u64::try_from(silent.as_millis()).unwrap_or(u64::MAX));
-        pb::Copy { node: node.0.into(), votes, has, silent_ms }
+        let silent_ms = silence.map(|silence| u64::try_from(silence.as_millis()).unwrap_or(u64::MAX));
+        pb::Copy { node: node.0.into(), votes: is_voter, has: matched_index, silent_ms }
     };
-    let voters = status.voters.iter().map(|node| copy(*node, true));
-    let mut copies: Vec<_> = voters.chain(status.learners.iter().map(|node| copy(*node, false))).collect();
-    copies.sort_by_key(|copy| copy.node);
-    copies
+    let voters = status.voters.iter().map(|node| replica(*node, true));
+    let mut replicas: Vec<_> = voters.chain(status.learners.iter().map(|node| replica(*node, false))).collect();
+    replicas.sort_by_key(|replica| replica.node);
+    replicas
 }
 
 /// Kind of a group by its number.
-pub(crate) fn kind(group: u32) -> &'static str {
+pub(crate) fn group_kind_name(group: u32) -> &'static str {
     match group {
         0 => "node",
         odd if odd % 2 == 1 => "slot",

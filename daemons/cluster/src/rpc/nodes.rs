@@ -1,7 +1,7 @@
-//! `wk.cluster.v1.Nodes`: the nodes of the cluster, the state of their copies, reasons for delays, and the addresses of their processes.
+//! `wk.cluster.v1.Nodes`: the nodes of the cluster, the state of their replicas, reasons for delays, and the addresses of their processes.
 
-mod allowed;
 mod describe;
+mod preconditions;
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
@@ -22,187 +22,202 @@ use wk_raft::ProposeError;
 use wk_rpc::table::{NODE_SOCKET, follow_node};
 use wk_types::{NodeId, features};
 
-use crate::config::Peers;
+use crate::config::PeerConfig;
 use crate::error::Refusal;
-use crate::limits::{AWAY_AFTER, STATE_EVERY};
-use crate::node::around::Around;
-use crate::node::members::{Change, Member, Members, has_left};
-use crate::node::steward::Nodes;
-use crate::node::{Layout, Steward};
-use crate::peer::{Links, Neighbour, Seen};
-use crate::rpc::outlook;
-use allowed::{away, is_needed, no_other_serves, stands_still, too_thin};
-use describe::{cuts, gets_nothing, leads_to, state, twin, waits};
+use crate::limits::{PEER_STATE_INTERVAL, UNREACHABLE_AFTER};
+use crate::node::members::{Member, MemberChange, Members, removed_message};
+use crate::node::reconciler::LocalNode;
+use crate::node::remote_processes::RemoteProcesses;
+use crate::node::{Layout, Reconciler};
+use crate::peer::{Links, PeerAddress, PeerStatus};
+use crate::rpc::health;
+use describe::{
+    connection_problems, duplicate_node_problem, foreign_address_problem, is_gateway_unserved, node_state, persistent_problems,
+};
+use preconditions::{failover_blocker, first_unreachable, quorum_blocker, removal_blocker, slow_node_reconnect};
 
 #[derive(Debug, Clone)]
 pub struct NodesService {
-    nodes: Nodes,
-    steward: Option<Steward>,
+    local: LocalNode,
+    reconciler: Option<Reconciler>,
     /// Processes on other nodes, for the daemons of this node. `None`: not known yet.
-    around: watch::Sender<Option<ClusterTable>>,
+    remote_table: watch::Sender<Option<ClusterTable>>,
     /// Time at which the clients of a node last had to reconnect, because its network was too slow.
-    thin: Arc<Mutex<HashMap<NodeId, Instant>>>,
+    last_slow_reconnect: Arc<Mutex<HashMap<NodeId, Instant>>>,
     /// Ends the streams between daemons of this node and processes on other nodes.
-    streams: CancellationToken,
+    stop_streams: CancellationToken,
 }
 
 impl NodesService {
-    /// Creates the service. With `links` it also starts the steward, which runs in `tasks` until `stop`.
+    /// Creates the service. With `links` it also starts the reconciler, which runs in `tasks` until `stop`.
     #[must_use]
-    pub fn start(nodes: Nodes, links: Option<Links>, peers: &Peers, tasks: &TaskTracker, stop: &CancellationToken) -> Self {
-        let steward = links.map(|links| Steward::new(nodes.clone(), links, peers.clone()));
-        if let Some(steward) = steward.clone() {
-            tasks.spawn(steward.run(stop.clone()));
+    pub fn start(local: LocalNode, links: Option<Links>, peer_config: &PeerConfig, tasks: &TaskTracker, stop: &CancellationToken) -> Self {
+        let reconciler = links.map(|links| Reconciler::new(local.clone(), links, peer_config.clone()));
+        if let Some(reconciler) = reconciler.clone() {
+            tasks.spawn(reconciler.run(stop.clone()));
         }
-        let around = watch::channel(steward.is_none().then(ClusterTable::default)).0;
-        Self { nodes, steward, around, thin: Arc::default(), streams: CancellationToken::new() }
+        let remote_table = watch::channel(reconciler.is_none().then(ClusterTable::default)).0;
+        Self { local, reconciler, remote_table, last_slow_reconnect: Arc::default(), stop_streams: CancellationToken::new() }
     }
 
-    /// Connects the daemons of this node with those of other nodes, in both directions. `runtime`: folder of the node's sockets.
-    pub async fn connect_processes(self, runtime: PathBuf) {
-        let Some(steward) = &self.steward else { return };
-        let processes = steward.links().processes();
-        let table = runtime.join(NODE_SOCKET);
-        let sockets = runtime.join("s");
-        let ours = follow_node(&table, "cluster@0", |table| table.into_iter().for_each(|table| processes.show(table)));
-        let theirs = async {
-            let mut members = self.nodes.agreed.follow();
-            let mut heard = processes.heard();
-            let began = Instant::now();
-            let mut said = None;
+    /// Connects the daemons of this node with those of other nodes, in both directions. `runtime_dir`: folder of the node's sockets.
+    pub async fn connect_processes(self, runtime_dir: PathBuf) {
+        let Some(reconciler) = &self.reconciler else { return };
+        let processes = reconciler.links().processes();
+        let table = runtime_dir.join(NODE_SOCKET);
+        let sockets = runtime_dir.join("s");
+        let publish_local = follow_node(&table, "cluster@0", |table| table.into_iter().for_each(|table| processes.set_table(table)));
+        let track_remote = async {
+            let mut members = self.local.cluster_state.subscribe();
+            let mut remote_changed = processes.remote_changed();
+            let started = Instant::now();
+            let mut last_error = None;
             loop {
-                let mut around = Around::of(&members.borrow_and_update(), self.nodes.node, &sockets, |node| steward.links().seen(node));
-                let trouble = steward.links().lead_to(std::mem::take(&mut around.sockets)).err().map(|err| err.to_string());
-                if let Some(err) = &trouble {
+                let mut remote = RemoteProcesses::build(&members.borrow_and_update(), self.local.node, &sockets, |node| {
+                    reconciler.links().peer_status(node)
+                });
+                let error = reconciler.links().sync_tunnels(std::mem::take(&mut remote.sockets)).err().map(|err| err.to_string());
+                if let Some(err) = &error {
                     // This node works without the processes of other nodes.
-                    (around.table.nodes, around.table.met) = (Vec::new(), u64::MAX);
-                    if trouble != said {
+                    (remote.table.nodes, remote.table.met) = (Vec::new(), u64::MAX);
+                    if error != last_error {
                         tracing::error!(err, "processes of other nodes are not reached: sockets in the runtime folder cannot be made");
                     }
                 }
-                said = trouble;
+                last_error = error;
                 // After a restart, wait until every node has sent its state. If a process were missing in the table for a moment, messages in flight
                 // to it would be lost.
-                let is_awaited = |other: Neighbour| steward.links().seen(other.node).is_awaited(began.elapsed());
-                if around.unheard == 0 || began.elapsed() > AWAY_AFTER && !steward.links().neighbours().into_iter().any(is_awaited) {
-                    processes.deliver_to(around.gateways());
-                    self.around.send_if_modified(|known| known.replace(around.table.clone()) != Some(around.table));
+                let is_connecting = |peer: PeerAddress| reconciler.links().peer_status(peer.node).is_connecting(started.elapsed());
+                if remote.unreported_nodes == 0
+                    || started.elapsed() > UNREACHABLE_AFTER && !reconciler.links().peers().into_iter().any(is_connecting)
+                {
+                    processes.set_remote_gateways(remote.gateways());
+                    self.remote_table.send_if_modified(|current| current.replace(remote.table.clone()) != Some(remote.table));
                 }
                 // Errors are impossible: both senders live as long as this function.
                 tokio::select! {
                     _ = members.changed() => {}
-                    _ = heard.changed() => {}
-                    () = tokio::time::sleep(STATE_EVERY) => {}
+                    _ = remote_changed.changed() => {}
+                    () = tokio::time::sleep(PEER_STATE_INTERVAL) => {}
                 }
             }
         };
         tokio::select! {
-            () = ours => {}
-            () = theirs => {}
-            () = self.streams.cancelled() => {}
+            () = publish_local => {}
+            () = track_remote => {}
+            () = self.stop_streams.cancelled() => {}
         }
     }
 
     /// Ends all streams with processes on other nodes.
     pub fn end_streams(&self) {
-        self.streams.cancel();
+        self.stop_streams.cancel();
     }
 
-    /// Steward, which keeps copies of the data on other nodes. `None`: this node is alone.
-    pub fn steward(&self) -> Option<&Steward> {
-        self.steward.as_ref()
+    /// `None`: this node is alone.
+    pub fn reconciler(&self) -> Option<&Reconciler> {
+        self.reconciler.as_ref()
     }
 
-    fn seen(&self, node: NodeId) -> Seen {
-        if node == self.nodes.node {
-            let said = self.steward.as_ref().map_or_else(|| self.nodes.of_us(), |steward| steward.links().of_us());
-            return Seen { said: Some(said), silent: Some(Duration::ZERO), ..Seen::default() };
+    fn peer_status(&self, node: NodeId) -> PeerStatus {
+        if node == self.local.node {
+            let state = self.reconciler.as_ref().map_or_else(|| self.local.local_state(), |reconciler| reconciler.links().local_state());
+            return PeerStatus { last_state: Some(state), silence: Some(Duration::ZERO), ..PeerStatus::default() };
         }
-        self.steward.as_ref().map(|steward| steward.links().seen(node)).unwrap_or_default()
+        self.reconciler.as_ref().map(|reconciler| reconciler.links().peer_status(node)).unwrap_or_default()
     }
 
-    /// Configuration keys whose values differ between `node` and the serving node `home`.
-    fn unlike(&self, node: NodeId, home: NodeId) -> Vec<String> {
-        self.steward.iter().flat_map(|steward| steward.links().unlike(node, home)).map(str::to_owned).collect()
+    /// Configuration keys whose values differ between `node` and the serving node `serving_node`.
+    fn differing_settings(&self, node: NodeId, serving_node: NodeId) -> Vec<String> {
+        self.reconciler.iter().flat_map(|reconciler| reconciler.links().differing_settings(node, serving_node)).map(str::to_owned).collect()
     }
 
     /// Voters of each group.
-    fn votes(&self) -> Vec<Vec<NodeId>> {
-        self.nodes.shards.groups().list().iter().map(|group| group.status().voters).collect()
+    fn group_voters(&self) -> Vec<Vec<NodeId>> {
+        self.local.shards.groups().list().iter().map(|group| group.status().voters).collect()
     }
 
     /// All nodes, and the state of the cluster.
-    pub(crate) fn all(&self) -> pb::NodesReply {
-        let (us, members) = (self.nodes.node, self.nodes.agreed.members());
-        let (ours, in_use) = (self.nodes.of_us(), self.nodes.agreed.features());
-        let (voters, asked) = (members.voters(), self.votes());
-        let mut troubles = Vec::new();
+    pub(crate) fn cluster_status(&self) -> pb::NodesReply {
+        let (local_id, members) = (self.local.node, self.local.cluster_state.members());
+        let (local_state, active_features) = (self.local.local_state(), self.local.cluster_state.features());
+        let (voters, voter_sets) = (members.voters(), self.group_voters());
+        let mut problems = Vec::new();
         let states: Vec<(pb::NodeState, u32)> = members
             .list()
             .iter()
             .map(|member| {
-                let seen = self.seen(member.id);
-                let known = seen.said.as_ref().map_or(0, |said| said.features);
-                let unasked = asked.iter().filter(|asked| voters.contains(&member.id) && !asked.contains(&member.id)).count();
-                let home = members.home().unwrap_or(us);
-                let no_clients = member.id != home && gets_nothing(member.id, &seen, &self.seen(home));
-                let (cuts, mut waits) = (cuts(member, &seen, us), waits(&seen));
-                let unlike = self.unlike(member.id, home);
-                let state =
-                    pb::NodeState { unlike, no_clients, ..state(member, unasked, &seen, [cuts.clone(), waits.clone()].concat(), &ours) };
-                // These are troubles, but no reason to wait: the copy of the node is complete, and it votes.
-                waits.extend(leads_to(member, |id| self.seen(id).said, members.list()));
-                waits.extend(self.steward.as_ref().and_then(|steward| steward.links().twin(member.id)).map(|from| twin(&state, from)));
-                troubles.extend(outlook::troubles(&state, home.0.into(), &cuts, &waits));
-                (state, known)
+                let peer = self.peer_status(member.id);
+                let known_features = peer.last_state.as_ref().map_or(0, |reported| reported.features);
+                let groups_without_vote =
+                    voter_sets.iter().filter(|voter_sets| voters.contains(&member.id) && !voter_sets.contains(&member.id)).count();
+                let serving_node = members.serving_node().unwrap_or(local_id);
+                let is_undelivered = member.id != serving_node && is_gateway_unserved(member.id, &peer, &self.peer_status(serving_node));
+                let (link_problems, mut blockers) = (connection_problems(member, &peer, local_id), persistent_problems(&peer));
+                let differing = self.differing_settings(member.id, serving_node);
+                let state = pb::NodeState {
+                    unlike: differing,
+                    no_clients: is_undelivered,
+                    ..node_state(member, groups_without_vote, &peer, [link_problems.clone(), blockers.clone()].concat(), &local_state)
+                };
+                // These are problems, but no reason to wait: the replicas of the node are complete, and it votes.
+                blockers.extend(foreign_address_problem(member, |id| self.peer_status(id).last_state, members.list()));
+                blockers.extend(
+                    self.reconciler
+                        .as_ref()
+                        .and_then(|reconciler| reconciler.links().duplicate_node_ip(member.id))
+                        .map(|ip| duplicate_node_problem(&state, ip)),
+                );
+                problems.extend(health::node_problems(&state, serving_node.0.into(), &link_problems, &blockers));
+                (state, known_features)
             })
             .collect();
-        let known = states.iter().map(|(_, known)| *known).min().unwrap_or(features::ALONE);
-        let alone = || pb::NodeState {
-            id: us.0.into(),
+        let known_features = states.iter().map(|(_, known_features)| *known_features).min().unwrap_or(features::SINGLE_NODE_AUTO);
+        let single_node_state = || pb::NodeState {
+            id: local_id.0.into(),
             whole: true,
             silent_ms: Some(0),
             version: env!("CARGO_PKG_VERSION").into(),
             ..Default::default()
         };
-        let nodes = if states.is_empty() { vec![alone()] } else { states.into_iter().map(|(state, _)| state).collect() };
-        let votes: BTreeSet<u32> = asked.iter().flatten().map(|id| id.0.into()).collect();
-        outlook::judged(pb::NodesReply {
-            node: us.0.into(),
-            home: members.home().unwrap_or(us).0.into(),
-            features: in_use,
-            features_known: known,
+        let nodes = if states.is_empty() { vec![single_node_state()] } else { states.into_iter().map(|(state, _)| state).collect() };
+        let voter_ids: BTreeSet<u32> = voter_sets.iter().flatten().map(|id| id.0.into()).collect();
+        health::assess(pb::NodesReply {
+            node: local_id.0.into(),
+            home: members.serving_node().unwrap_or(local_id).0.into(),
+            features: active_features,
+            features_known: known_features,
             nodes,
-            votes: votes.into_iter().collect(),
-            left: members.has_left(us),
-            troubles,
+            votes: voter_ids.into_iter().collect(),
+            left: members.is_removed(local_id),
+            troubles: problems,
             ..pb::NodesReply::default()
         })
     }
 
-    /// Whether a node has been in contact within [`AWAY_AFTER`].
-    fn is_here(&self, node: NodeId) -> bool {
-        self.seen(node).silent.is_some_and(|silent| silent <= AWAY_AFTER)
+    /// Whether a node has been in contact within [`UNREACHABLE_AFTER`].
+    fn is_reachable(&self, node: NodeId) -> bool {
+        self.peer_status(node).silence.is_some_and(|silence| silence <= UNREACHABLE_AFTER)
     }
 
     /// Proposes a command to the node group. If another node leads the group, that node proposes it.
     async fn propose(&self, command: bytes::Bytes) -> Result<bool, tonic::Status> {
-        let us = self.nodes.node;
-        if self.nodes.agreed.members().has_left(us) {
-            return Err(tonic::Status::failed_precondition(has_left(us)));
+        let local_id = self.local.node;
+        if self.local.cluster_state.members().is_removed(local_id) {
+            return Err(tonic::Status::failed_precondition(removed_message(local_id)));
         }
-        if let Some(why) = stands_still(&self.votes(), |id| self.is_here(id)) {
-            return Err(tonic::Status::failed_precondition(why));
+        if let Some(reason) = quorum_blocker(&self.group_voters(), |id| self.is_reachable(id)) {
+            return Err(tonic::Status::failed_precondition(reason));
         }
-        match self.nodes.group.propose(command.clone()).await {
+        match self.local.node_group.propose(command.clone()).await {
             Ok(proposed) => Ok(proposed.response == b"1"[..]),
-            Err(ProposeError::NotLeader { hint }) => {
-                let said = match (hint, &self.steward) {
-                    (Some(leader), Some(steward)) => steward.links().operate(leader, command).await,
+            Err(ProposeError::NotLeader { leader_hint }) => {
+                let response = match (leader_hint, &self.reconciler) {
+                    (Some(leader), Some(reconciler)) => reconciler.links().forward_proposal(leader, command).await,
                     _ => None,
                 };
                 let text = "the node that leads does not answer, or another one is about to lead: try again";
-                said.map(|said| said == b"1"[..]).ok_or_else(|| tonic::Status::unavailable(text))
+                response.map(|response| response == b"1"[..]).ok_or_else(|| tonic::Status::unavailable(text))
             }
             Err(error) => Err(Refusal::from(error).to_status()),
         }
@@ -210,7 +225,7 @@ impl NodesService {
 }
 
 /// Finds a member by the number that an operator has entered.
-fn member(members: &Members, id: u32) -> Result<&Member, tonic::Status> {
+fn find_member(members: &Members, id: u32) -> Result<&Member, tonic::Status> {
     let member = members.list().iter().find(|member| u32::from(member.id.0) == id);
     member.ok_or_else(|| tonic::Status::not_found(format!("there is no node {id}")))
 }
@@ -218,47 +233,52 @@ fn member(members: &Members, id: u32) -> Result<&Member, tonic::Status> {
 #[tonic::async_trait]
 impl Service for NodesService {
     async fn list(&self, _: Request<pb::NodesRequest>) -> Result<Response<pb::NodesReply>, tonic::Status> {
-        Ok(Response::new(self.all()))
+        Ok(Response::new(self.cluster_status()))
     }
 
     async fn upgrade(&self, _: Request<pb::UpgradeRequest>) -> Result<Response<pb::UpgradeReply>, tonic::Status> {
-        let members = self.nodes.agreed.members();
-        if let Some(away) = away(&members, |node| self.seen(node)) {
+        let members = self.local.cluster_state.members();
+        if let Some(unreachable) = first_unreachable(&members, |node| self.peer_status(node)) {
             let text = format!(
                 "node {} is away, and its program may be older: bring it back, or take it out with `wkctl nodes remove {0}`",
-                away.id
+                unreachable.id
             );
             return Err(tonic::Status::failed_precondition(text));
         }
-        let pb::NodesReply { features: before, features_known, .. } = self.all();
-        if before < features_known {
-            self.propose(Layout::raise(features_known)).await?;
+        let pb::NodesReply { features: previous, features_known, .. } = self.cluster_status();
+        if previous < features_known {
+            self.propose(Layout::raise_features_command(features_known)).await?;
             tracing::info!(features = features_known, "new features are in use: older programs refuse these data from now on");
         }
-        Ok(Response::new(pb::UpgradeReply { before, now: before.max(features_known) }))
+        Ok(Response::new(pb::UpgradeReply { before: previous, now: previous.max(features_known) }))
     }
 
     async fn drain(&self, request: Request<pb::DrainRequest>) -> Result<Response<pb::DrainReply>, tonic::Status> {
         let pb::DrainRequest { node: id, drained } = request.into_inner();
-        let members = self.nodes.agreed.members();
-        let member = member(&members, id)?;
-        if let Some(why) = no_other_serves(&members, |id| self.is_here(id)).filter(|_| drained && members.home() == Some(member.id)) {
-            return Err(tonic::Status::failed_precondition(format!("node {id} serves, and no other one can now: {why}")));
+        let members = self.local.cluster_state.members();
+        let member = find_member(&members, id)?;
+        if let Some(reason) =
+            failover_blocker(&members, |id| self.is_reachable(id)).filter(|_| drained && members.serving_node() == Some(member.id))
+        {
+            return Err(tonic::Status::failed_precondition(format!("node {id} serves, and no other one can now: {reason}")));
         }
-        self.propose(Change::Drain { node: member.id, drained }.encode()).await?;
+        self.propose(MemberChange::Drain { node: member.id, drained }.encode()).await?;
         Ok(Response::new(pb::DrainReply {}))
     }
 
     async fn remove(&self, request: Request<pb::RemoveRequest>) -> Result<Response<pb::RemoveReply>, tonic::Status> {
-        let (id, members) = (request.into_inner().node, self.nodes.agreed.members());
-        let member = member(&members, id)?;
-        let (votes, here) = (self.votes(), |id| self.is_here(id));
-        let serves = || format!("node {id} serves: `wkctl nodes drain {id}` lets another one, then it can be taken out");
-        let serves = || (members.home() == Some(member.id)).then(serves);
-        if let Some(why) = stands_still(&votes, here).or_else(serves).or_else(|| is_needed(&members, member.id, &votes, here)) {
-            return Err(tonic::Status::failed_precondition(why));
+        let (id, members) = (request.into_inner().node, self.local.cluster_state.members());
+        let member = find_member(&members, id)?;
+        let (group_voters, is_reachable) = (self.group_voters(), |id| self.is_reachable(id));
+        let serving_refusal = || format!("node {id} serves: `wkctl nodes drain {id}` lets another one, then it can be taken out");
+        let serving_refusal = || (members.serving_node() == Some(member.id)).then(serving_refusal);
+        if let Some(reason) = quorum_blocker(&group_voters, is_reachable)
+            .or_else(serving_refusal)
+            .or_else(|| removal_blocker(&members, member.id, &group_voters, is_reachable))
+        {
+            return Err(tonic::Status::failed_precondition(reason));
         }
-        self.propose(Change::Leave(member.id).encode()).await?;
+        self.propose(MemberChange::Leave(member.id).encode()).await?;
         tracing::info!(node = id, "a node was taken out; its number is not used again");
         Ok(Response::new(pb::RemoveReply {}))
     }
@@ -267,28 +287,28 @@ impl Service for NodesService {
 
     async fn watch(&self, request: Request<pb::TableRequest>) -> Result<Response<Self::WatchStream>, tonic::Status> {
         tracing::debug!(instance = request.get_ref().instance, "a process watches the table of other nodes");
-        let tables = WatchStream::new(self.around.subscribe()).filter_map(|table| std::future::ready(table.map(Ok)));
-        Ok(Response::new(Box::pin(tables.take_until(self.streams.clone().cancelled_owned()))))
+        let tables = WatchStream::new(self.remote_table.subscribe()).filter_map(|table| std::future::ready(table.map(Ok)));
+        Ok(Response::new(Box::pin(tables.take_until(self.stop_streams.clone().cancelled_owned()))))
     }
 
     async fn met(&self, request: Request<pb::MetRequest>) -> Result<Response<pb::MetReply>, tonic::Status> {
-        if let Some(steward) = &self.steward {
-            steward.links().processes().meet(request.into_inner());
+        if let Some(reconciler) = &self.reconciler {
+            reconciler.links().processes().record_report(request.into_inner());
         }
         Ok(Response::new(pb::MetReply {}))
     }
 
     async fn behind(&self, request: Request<pb::BehindRequest>) -> Result<Response<pb::BehindReply>, tonic::Status> {
         let pb::BehindRequest { instance, node: id, behind_ms } = request.into_inner();
-        let members = self.nodes.agreed.members();
-        let member = member(&members, id)?;
-        let last = self.thin.lock().get(&member.id).map(Instant::elapsed);
-        let change = too_thin(&members, self.nodes.node, member, &self.seen(member.id), last);
+        let members = self.local.cluster_state.members();
+        let member = find_member(&members, id)?;
+        let since_last = self.last_slow_reconnect.lock().get(&member.id).map(Instant::elapsed);
+        let change = slow_node_reconnect(&members, self.local.node, member, &self.peer_status(member.id), since_last);
         // If several processes ask at the same time, only the first proposal succeeds.
         if let Some(change) = change
             && self.propose(change.encode()).await?
         {
-            self.thin.lock().insert(member.id, Instant::now());
+            self.last_slow_reconnect.lock().insert(member.id, Instant::now());
             tracing::warn!(
                 node = id,
                 seconds = behind_ms / 1000,

@@ -7,104 +7,106 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
-use wk_raft::{Group, ProposeError, Proposed};
+use wk_raft::{AppliedProposal, Group, ProposeError};
 use wk_rpc::clock::unix_ms;
 
-use super::Dispatch;
-use crate::answer::Answer;
+use super::Dispatcher;
 use crate::error::Refusal;
-use crate::metrics::Refused;
-use crate::shard::command::{Command, check_features, check_propose, fit_features, makes_room, read_answer};
-use crate::shard::read::offers;
+use crate::metrics::RefusalReason;
+use crate::response::PendingResponse;
+use crate::shard::command::{Command, check_features, check_propose, decode_response, downgrade_to_features, frees_disk_space};
+use crate::shard::read::unacked_syncs;
 
 /// Commands of one shard, in order, with their group.
-type Part<'a> = (&'a Group, Vec<pb::Command>);
+type ShardCommands<'a> = (&'a Group, Vec<pb::Command>);
 
 /// Request that waits for several groups.
-struct Pending {
+struct PendingRequest {
     state: Mutex<State>,
 }
 
 struct State {
-    left: usize,
+    remaining: usize,
     /// Log index of the entry with the first command, or the first refusal.
     outcome: Result<u64, Refusal>,
-    answer: Option<Answer>,
+    responder: Option<PendingResponse>,
 }
 
-impl Pending {
-    /// Records the result of one group. `first`: whether this group has the first command of the request.
-    fn ended(&self, first: bool, outcome: Result<u64, Refusal>) {
+impl PendingRequest {
+    /// Records the result of one group. `is_first`: whether this group has the first command of the request.
+    fn on_group_done(&self, is_first: bool, outcome: Result<u64, Refusal>) {
         let mut state = self.state.lock();
         match outcome {
-            Ok(index) if first => state.outcome = state.outcome.clone().map(|_| index),
+            Ok(index) if is_first => state.outcome = state.outcome.clone().map(|_| index),
             Err(refusal) if state.outcome.is_ok() => state.outcome = Err(refusal),
             _ => {}
         }
-        state.left = state.left.saturating_sub(1);
-        if state.left == 0
-            && let Some(answer) = state.answer.take()
+        state.remaining = state.remaining.saturating_sub(1);
+        if state.remaining == 0
+            && let Some(responder) = state.responder.take()
         {
-            answer.finish(state.outcome.clone().map(|index| ReplyResult::Propose(pb::ProposeReply { index })));
+            responder.finish(state.outcome.clone().map(|index| ReplyResult::Propose(pb::ProposeReply { index })));
         }
     }
 }
 
-impl Dispatch {
+impl Dispatcher {
     /// Proposes the commands to all groups in parallel, and answers after the last one.
-    pub(super) fn propose(self: &Arc<Self>, answer: Answer, request: pb::ProposeRequest) {
-        if self.is_idle(&request) {
-            return answer.done(ReplyResult::Propose(pb::ProposeReply::default()));
+    pub(super) fn propose(self: &Arc<Self>, responder: PendingResponse, request: pb::ProposeRequest) {
+        if self.is_noop_ack(&request) {
+            return responder.respond(ReplyResult::Propose(pb::ProposeReply::default()));
         }
-        let (first, parts) = match self.split(request) {
-            Ok(parts) => parts,
+        let (first_shard, by_shard) = match self.split_by_shard(request) {
+            Ok(by_shard) => by_shard,
             Err(refusal) => {
-                self.metrics.refuse(Refused::Invalid);
-                return answer.refuse(&refusal);
+                self.metrics.count_refusal(RefusalReason::Invalid);
+                return responder.refuse(&refusal);
             }
         };
         let now_ms = unix_ms();
-        let state = State { left: parts.len(), outcome: Ok(0), answer: Some(answer) };
-        let pending = Arc::new(Pending { state: Mutex::new(state) });
-        for (shard, (group, commands)) in parts {
+        let state = State { remaining: by_shard.len(), outcome: Ok(0), responder: Some(responder) };
+        let pending_request = Arc::new(PendingRequest { state: Mutex::new(state) });
+        for (shard, (group, commands)) in by_shard {
             let command = Command { now_ms, request: pb::ProposeRequest { commands } }.encode();
             let this = Arc::clone(self);
-            let pending = Arc::clone(&pending);
-            let began = Instant::now();
-            let done = Box::new(move |outcome: Result<Proposed, ProposeError>| {
-                this.metrics.slot_propose.ended(began.elapsed(), outcome.is_ok());
-                let applied = outcome.map_err(Refusal::from).and_then(|proposed| read_answer(&proposed.response).map(|_| proposed.index));
-                pending.ended(shard == first, applied);
+            let pending_request = Arc::clone(&pending_request);
+            let started = Instant::now();
+            let callback = Box::new(move |outcome: Result<AppliedProposal, ProposeError>| {
+                this.metrics.slot_propose.record(started.elapsed(), outcome.is_ok());
+                let applied = outcome
+                    .map_err(Refusal::from)
+                    .and_then(|applied_proposal| decode_response(&applied_proposal.response).map(|_| applied_proposal.index));
+                pending_request.on_group_done(shard == first_shard, applied);
             });
-            group.propose_with(command, done);
+            group.propose_with(command, callback);
         }
     }
 
     /// Whether the request is only an acknowledgement of offline commands that would change nothing. Apps send one at every start, so it must not
     /// cost a log entry.
-    fn is_idle(&self, request: &pb::ProposeRequest) -> bool {
+    fn is_noop_ack(&self, request: &pb::ProposeRequest) -> bool {
         let [pb::Command { change: Some(pb::command::Change::Ack(ack)), .. }] = request.commands.as_slice() else { return false };
-        offers(self.shards.db(), &ack.uid).is_ok_and(|offers| offers.ignores(ack.seq))
+        unacked_syncs(self.shards.db(), &ack.uid).is_ok_and(|syncs| syncs.is_noop_ack(ack.seq))
     }
 
     /// Splits the commands by shard, keeping their order. Also returns the shard of the first one.
-    fn split(&self, mut request: pb::ProposeRequest) -> Result<(u16, BTreeMap<u16, Part<'_>>), Refusal> {
+    fn split_by_shard(&self, mut request: pb::ProposeRequest) -> Result<(u16, BTreeMap<u16, ShardCommands<'_>>), Refusal> {
         let buckets = check_propose(&request)?;
         check_features(&request, &buckets, self.shards.features())?;
-        fit_features(&mut request, self.shards.features());
+        downgrade_to_features(&mut request, self.shards.features());
         match self.appender.gate().check() {
-            Err(refusal) if refusal.code == pb::Code::DiskFull && request.commands.iter().all(makes_room) => {}
+            Err(refusal) if refusal.code == pb::Code::DiskFull && request.commands.iter().all(frees_disk_space) => {}
             checked => checked?,
         }
-        let mut parts: BTreeMap<u16, Part<'_>> = BTreeMap::new();
+        let mut by_shard: BTreeMap<u16, ShardCommands<'_>> = BTreeMap::new();
         let shard = |bucket: &wk_types::Bucket| self.shards.layout().shard_of(bucket.index());
-        let first = buckets.first().map_or(0, shard);
+        let first_shard = buckets.first().map_or(0, shard);
         for (bucket, command) in buckets.iter().zip(request.commands) {
-            match parts.entry(shard(bucket)) {
-                std::collections::btree_map::Entry::Occupied(mut part) => part.get_mut().1.push(command),
-                std::collections::btree_map::Entry::Vacant(part) => drop(part.insert((self.shards.slot_group(*bucket)?, vec![command]))),
+            match by_shard.entry(shard(bucket)) {
+                std::collections::btree_map::Entry::Occupied(mut entry) => entry.get_mut().1.push(command),
+                std::collections::btree_map::Entry::Vacant(entry) => drop(entry.insert((self.shards.slot_group(*bucket)?, vec![command]))),
             }
         }
-        Ok((first, parts))
+        Ok((first_shard, by_shard))
     }
 }

@@ -7,11 +7,11 @@ use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
 use wk_store::DataDb;
 
-use crate::browse::{self, Ages};
-use crate::channel::{heads, read as messages};
+use crate::browse::{self, AgeCache};
+use crate::channel::{channel_heads, read as messages};
 use crate::error::Refusal;
-use crate::limits::{QUERIES_MAX, SEARCH_WAIT};
-use crate::shard::{dead, read as metadata, spool};
+use crate::limits::{QUERIES_MAX, SEARCH_QUEUE_TIMEOUT};
+use crate::shard::{dead_letters, read as metadata, spool};
 
 /// Answers all queries. A failed one does not affect the others.
 ///
@@ -21,64 +21,65 @@ pub(super) fn lookup(db: &DataDb, request: &pb::LookupRequest) -> Result<pb::Loo
     if request.queries.len() > QUERIES_MAX {
         return Err(Refusal::too_large("too many queries"));
     }
-    let answer = |query| one(db, query).unwrap_or_else(|refusal| pb::Answer { error: Some(refusal.to_proto()), ..pb::Answer::default() });
-    Ok(pb::LookupReply { answers: request.queries.iter().map(answer).collect() })
+    let respond =
+        |query| run_query(db, query).unwrap_or_else(|refusal| pb::Answer { error: Some(refusal.to_proto()), ..pb::Answer::default() });
+    Ok(pb::LookupReply { answers: request.queries.iter().map(respond).collect() })
 }
 
 /// Whether a lookup reads the state of channel logs. This takes long for a user with many conversations, and must not delay the lookups that message
 /// delivery needs.
-pub(super) fn asks_heads(request: &pb::LookupRequest) -> bool {
+pub(super) fn has_head_query(request: &pb::LookupRequest) -> bool {
     request.queries.iter().any(|query| matches!(query.of, Some(pb::query::Of::Head(_))))
 }
 
 /// Answers a request that reads many rows. Messages never wait for it.
-pub(super) fn slow(db: &DataDb, op: Op) -> Result<ReplyResult, Refusal> {
+pub(super) fn slow_read(db: &DataDb, op: Op) -> Result<ReplyResult, Refusal> {
     match op {
         Op::Conversations(request) => metadata::conversations(db, &request).map(ReplyResult::Conversations),
-        Op::Owed(request) => metadata::owed(db, &request).map(ReplyResult::Owed),
-        Op::Recent(request) => heads::recent(db, &request).map(ReplyResult::Recent),
-        Op::Channels(request) => browse::channels(db, &request).map(ReplyResult::Channels),
-        Op::Rows(request) => browse::rows(db, &request).map(ReplyResult::Rows),
-        Op::Current(request) => browse::current(db, &request).map(ReplyResult::Current),
-        Op::Dead(request) => dead::read(db, &request).map(ReplyResult::Dead),
+        Op::Owed(request) => metadata::pending_updates(db, &request).map(ReplyResult::Owed),
+        Op::Recent(request) => channel_heads::read_recent(db, &request).map(ReplyResult::Recent),
+        Op::Channels(request) => browse::list_channels(db, &request).map(ReplyResult::Channels),
+        Op::Rows(request) => browse::list_rows(db, &request).map(ReplyResult::Rows),
+        Op::Current(request) => browse::revalidate(db, &request).map(ReplyResult::Current),
+        Op::Dead(request) => dead_letters::read(db, &request).map(ReplyResult::Dead),
         _ => Err(Refusal::rejected("request is not a read")),
     }
 }
 
 /// Returns the read of a spool. `clocks_differ` is passed on to the caller, which decides about the expiry of rows.
-pub(super) fn spool(request: pb::SpoolRequest, clocks_differ: bool) -> impl FnOnce(&DataDb) -> Result<ReplyResult, Refusal> {
-    move |db| spool::oldest(db, &request).map(|reply| ReplyResult::Spool(pb::SpoolReply { clocks_differ, ..reply }))
+pub(super) fn spool_read(request: pb::SpoolRequest, clocks_differ: bool) -> impl FnOnce(&DataDb) -> Result<ReplyResult, Refusal> {
+    move |db| spool::read_oldest(db, &request).map(|reply| ReplyResult::Spool(pb::SpoolReply { clocks_differ, ..reply }))
 }
 
-/// Runs a search, or lists the newest entries, unless the request has waited for too long. `asked`: time of the request.
-pub(super) fn search(db: &DataDb, ages: &Ages, op: &Op, asked: Instant) -> Result<ReplyResult, Refusal> {
-    if asked.elapsed() > SEARCH_WAIT {
+/// Runs a search, or lists the newest entries, unless the request has waited for too long. `received_at`: time of the request.
+pub(super) fn search(db: &DataDb, age_cache: &AgeCache, op: &Op, received_at: Instant) -> Result<ReplyResult, Refusal> {
+    if received_at.elapsed() > SEARCH_QUEUE_TIMEOUT {
         return Err(Refusal::overloaded("too many searches wait"));
     }
     match op {
-        Op::Search(request) => browse::search(db, request).map(ReplyResult::Search),
-        Op::Find(request) => browse::find(db, request).map(ReplyResult::Find),
-        Op::Channels(request) => browse::latest(db, ages, request).map(ReplyResult::Channels),
-        Op::Newest(request) => ages.newest(db, request).map(ReplyResult::Newest),
+        Op::Search(request) => browse::search_messages(db, request).map(ReplyResult::Search),
+        Op::Find(request) => browse::find_messages(db, request).map(ReplyResult::Find),
+        Op::Channels(request) => browse::list_by_activity(db, age_cache, request).map(ReplyResult::Channels),
+        Op::Newest(request) => age_cache.list_newest(db, request).map(ReplyResult::Newest),
         _ => Err(Refusal::rejected("request is not a search")),
     }
 }
 
-fn one(db: &DataDb, query: &pb::Query) -> Result<pb::Answer, Refusal> {
+fn run_query(db: &DataDb, query: &pb::Query) -> Result<pb::Answer, Refusal> {
     use pb::query::Of;
     let number = |number| pb::Answer { number, ..pb::Answer::default() };
     match query.of.as_ref().ok_or_else(|| Refusal::rejected("query is empty"))? {
         Of::Row(key) => Ok(pb::Answer { value: metadata::row(db, key)?.map(Into::into), ..pb::Answer::default() }),
-        Of::Contains(key) => Ok(number(u64::from(metadata::contains(db, key)?))),
-        Of::Count(list) => Ok(number(metadata::count(db, list)?)),
+        Of::Contains(key) => Ok(number(u64::from(metadata::is_member(db, key)?))),
+        Of::Count(list) => Ok(number(metadata::member_count(db, list)?)),
         Of::LastSeq(channel) => {
-            let row = messages::channel(db, channel)?.1.unwrap_or_default();
+            let row = messages::read_channel(db, channel)?.1.unwrap_or_default();
             Ok(pb::Answer { message_id: row.last_message_id, claimed: row.claimed, ..number(row.last_seq) })
         }
-        Of::Head(head) => Ok(pb::Answer { head: Some(heads::head(db, head)?), ..pb::Answer::default() }),
+        Of::Head(head) => Ok(pb::Answer { head: Some(channel_heads::read_head(db, head)?), ..pb::Answer::default() }),
         Of::Conversation(key) => Ok(pb::Answer { conversation: metadata::conversation(db, key)?, ..pb::Answer::default() }),
         Of::Stored(key) => {
-            let (message_id, seq) = messages::stored(db, key)?;
+            let (message_id, seq) = messages::find_stored(db, key)?;
             Ok(pb::Answer { number: seq, message_id, ..pb::Answer::default() })
         }
     }
@@ -89,13 +90,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_search_that_waited_for_too_long_is_refused() {
+    fn search_is_refused_after_queue_timeout() {
         let folder = tempfile::tempdir().unwrap();
         let db = DataDb::open(folder.path(), &wk_store::Options::default()).unwrap();
         let (request, now) = (Op::Search(pb::SearchRequest { limit: 1, ..Default::default() }), Instant::now());
-        let ages = Ages::default();
-        assert!(search(&db, &ages, &request, now).is_ok());
-        let late = search(&db, &ages, &request, now.checked_sub(SEARCH_WAIT * 2).unwrap());
+        let age_cache = AgeCache::default();
+        assert!(search(&db, &age_cache, &request, now).is_ok());
+        let late = search(&db, &age_cache, &request, now.checked_sub(SEARCH_QUEUE_TIMEOUT * 2).unwrap());
         assert_eq!(late.unwrap_err().code, pb::Code::Overloaded);
     }
 }

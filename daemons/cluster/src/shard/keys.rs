@@ -1,7 +1,7 @@
 //! Keys of the `meta` rows. This module builds the primary key, and `wk_store::keys::meta` adds bucket and table. Golden vectors: `testdata/rows/v1`.
 
 use wk_proto::cluster::v1 as pb;
-use wk_store::Listed;
+use wk_store::ListKind;
 use wk_store::keys::{meta, meta_decode};
 use wk_types::Bucket;
 use wk_types::channel::base_id;
@@ -19,13 +19,13 @@ const TABLE_LISTS: u8 = 0x10;
 /// Conversations of a user. Key: uid, channel type, channel id.
 const TABLE_CONVERSATIONS: u8 = 0x20;
 /// Pending conversation changes of a channel. Key: type, id, log index.
-const TABLE_OWED: u8 = 0x23;
-/// Offline commands that were offered to a user. Key: uid.
-const TABLE_OFFERS: u8 = 0x24;
+const TABLE_PENDING_UPDATES: u8 = 0x23;
+/// Unacknowledged syncs of offline commands of a user. Key: uid.
+const TABLE_UNACKED_SYNCS: u8 = 0x24;
 
 /// Bucket of a routing id.
 pub fn bucket(routing_id: &str) -> Bucket {
-    Bucket::of(base_id(routing_id))
+    Bucket::for_key(base_id(routing_id))
 }
 
 /// Key of a row.
@@ -44,53 +44,55 @@ pub fn row(key: &pb::RowKey) -> Result<Vec<u8>, Refusal> {
 }
 
 /// Prefix of the keys of a table's rows in one bucket.
-pub fn table(bucket: Bucket, table: pb::Table) -> Vec<u8> {
+pub fn table_prefix(bucket: Bucket, table: pb::Table) -> Vec<u8> {
     meta(bucket, u8::try_from(i32::from(table)).unwrap_or(0), &[])
 }
 
 /// Table of a list that can be sorted by age. `None`: its rows are in another column family.
-pub fn table_of(listed: Listed) -> Option<pb::Table> {
-    match listed {
-        Listed::Logs => None,
-        Listed::Users => Some(pb::Table::User),
-        Listed::Devices => Some(pb::Table::Device),
-        Listed::Settings | Listed::Barred => Some(pb::Table::ChannelInfo),
+pub fn table_of(list: ListKind) -> Option<pb::Table> {
+    match list {
+        ListKind::ChannelLogs => None,
+        ListKind::Users => Some(pb::Table::User),
+        ListKind::Devices => Some(pb::Table::Device),
+        ListKind::ChannelSettings | ListKind::Restricted => Some(pb::Table::ChannelInfo),
     }
 }
 
-/// Returns the [`Listed`] to which the row with this key always belongs, and the bucket of the key. The result is never [`Listed::Barred`], because a
+/// Returns the [`ListKind`] to which the row with this key always belongs, and the bucket of the key. The result is never [`ListKind::Restricted`], because a
 /// row belongs to that list only while it has a ban or mute.
-pub fn listed(key: &[u8]) -> Option<(Listed, Bucket)> {
+pub fn list_of_key(key: &[u8]) -> Option<(ListKind, Bucket)> {
     let (bucket, table, _) = meta_decode(key)?;
-    let has = |listed: &Listed| *listed != Listed::Barred && table_of(*listed).is_some_and(|of| i32::from(of) == i32::from(table));
-    Some((Listed::ALL.into_iter().find(has)?, bucket))
+    let contains_table = |list: &ListKind| {
+        *list != ListKind::Restricted && table_of(*list).is_some_and(|list_table| i32::from(list_table) == i32::from(table))
+    };
+    Some((ListKind::ALL.into_iter().find(contains_table)?, bucket))
 }
 
 /// Decodes the id and the sub number in a row's key. `key`: the key without the prefix of its table.
-pub fn row_decode(key: &[u8]) -> Option<(&str, u32)> {
-    let (id, sub) = key.get(2..)?.split_last_chunk()?;
-    Some((std::str::from_utf8(id).ok()?, u32::from_be_bytes(*sub)))
+pub fn decode_row_key(key: &[u8]) -> Option<(&str, u32)> {
+    let (id, sub_id) = key.get(2..)?.split_last_chunk()?;
+    Some((std::str::from_utf8(id).ok()?, u32::from_be_bytes(*sub_id)))
 }
 
 /// Prefix of the keys of subscriber counts in one bucket. After it come channel type, length of the id, and id.
-pub fn subscriber_counts(bucket: Bucket) -> Vec<u8> {
+pub fn subscriber_counts_prefix(bucket: Bucket) -> Vec<u8> {
     meta(bucket, TABLE_COUNTS, &[pb::List::Subscribers as u8])
 }
 
 /// Keys of a list: bucket, list, channel.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ListPlace {
+pub struct ListKeys {
     bucket: Bucket,
     list: u8,
     channel: Vec<u8>,
 }
 
-impl ListPlace {
+impl ListKeys {
     /// Finds the keys of a list.
     ///
     /// # Errors
     /// The list is unknown, or the channel is invalid.
-    pub fn of(key: &pb::ListKey) -> Result<Self, Refusal> {
+    pub fn new(key: &pb::ListKey) -> Result<Self, Refusal> {
         let list = match key.list() {
             pb::List::Unspecified => return Err(Refusal::rejected("unknown list")),
             list => u8::try_from(i32::from(list)).map_err(|_| Refusal::rejected("unknown list"))?,
@@ -111,7 +113,7 @@ impl ListPlace {
     }
 
     /// Prefix of the members' keys. The key of a member is the prefix and its uid.
-    pub fn members(&self) -> Vec<u8> {
+    pub fn members_prefix(&self) -> Vec<u8> {
         meta(self.bucket, TABLE_LISTS + self.list, &self.channel)
     }
 
@@ -119,14 +121,14 @@ impl ListPlace {
     ///
     /// # Errors
     /// The uid is empty or too long.
-    pub fn member(&self, uid: &str) -> Result<Vec<u8>, Refusal> {
-        let mut key = self.members();
+    pub fn member_key(&self, uid: &str) -> Result<Vec<u8>, Refusal> {
+        let mut key = self.members_prefix();
         key.extend_from_slice(check_uid(uid)?.as_bytes());
         Ok(key)
     }
 
     /// Key of the row with the number of members.
-    pub fn count(&self) -> Vec<u8> {
+    pub fn count_key(&self) -> Vec<u8> {
         let mut primary = vec![self.list];
         primary.extend_from_slice(&self.channel);
         meta(self.bucket, TABLE_COUNTS, &primary)
@@ -137,7 +139,7 @@ impl ListPlace {
 ///
 /// # Errors
 /// The uid is empty or too long.
-pub fn conversations(uid: &str) -> Result<Vec<u8>, Refusal> {
+pub fn conversations_prefix(uid: &str) -> Result<Vec<u8>, Refusal> {
     uid_key(TABLE_CONVERSATIONS, uid)
 }
 
@@ -146,35 +148,35 @@ pub fn conversations(uid: &str) -> Result<Vec<u8>, Refusal> {
 /// # Errors
 /// The uid or the channel is invalid.
 pub fn conversation(uid: &str, channel: &pb::ChannelRef) -> Result<Vec<u8>, Refusal> {
-    let mut key = conversations(uid)?;
+    let mut key = conversations_prefix(uid)?;
     key.push(channel_type(channel)?);
     key.extend_from_slice(check_id(base_id(&channel.id))?.as_bytes());
     Ok(key)
 }
 
-/// Key of the row with the offline commands that were offered to a user.
+/// Key of the row with the unacknowledged syncs of a user.
 ///
 /// # Errors
 /// The uid is empty or too long.
-pub fn offers(uid: &str) -> Result<Vec<u8>, Refusal> {
-    uid_key(TABLE_OFFERS, uid)
+pub fn unacked_syncs(uid: &str) -> Result<Vec<u8>, Refusal> {
+    uid_key(TABLE_UNACKED_SYNCS, uid)
 }
 
 /// Prefix of the keys of all pending conversation changes in a bucket.
-pub fn owed_in(bucket: Bucket) -> Vec<u8> {
-    meta(bucket, TABLE_OWED, &[])
+pub fn pending_updates_prefix(bucket: Bucket) -> Vec<u8> {
+    meta(bucket, TABLE_PENDING_UPDATES, &[])
 }
 
 /// Key of a channel's pending conversation changes from the log entry `index`.
 ///
 /// # Errors
 /// The channel is invalid.
-pub fn owed(channel: &pb::ChannelRef, index: u64) -> Result<Vec<u8>, Refusal> {
+pub fn pending_update(channel: &pb::ChannelRef, index: u64) -> Result<Vec<u8>, Refusal> {
     let id = base_id(&channel.id);
     let mut primary = vec![channel_type(channel)?];
     put_id(&mut primary, id)?;
     primary.extend_from_slice(&index.to_be_bytes());
-    Ok(meta(bucket(id), TABLE_OWED, &primary))
+    Ok(meta(bucket(id), TABLE_PENDING_UPDATES, &primary))
 }
 
 fn uid_key(table: u8, uid: &str) -> Result<Vec<u8>, Refusal> {

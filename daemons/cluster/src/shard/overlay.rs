@@ -6,10 +6,10 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use wk_store::{Batch, Cf, DataDb, Direction, StoreError, keys};
 
-use super::keys::listed;
+use super::keys::list_of_key;
 
 /// Maximum number of rows that are removed individually. More are removed as a range.
-const SINGLY_MAX: usize = 64;
+const POINT_DELETES_MAX: usize = 64;
 
 /// Changes to `meta` rows in the current batch.
 #[derive(Debug, Default)]
@@ -17,14 +17,14 @@ pub(super) struct Overlay {
     batch: Batch,
     rows: HashMap<Vec<u8>, Option<Bytes>>,
     /// Prefixes whose stored rows are removed. Rows that were written later are in `rows`.
-    cleared: Vec<Vec<u8>>,
+    cleared_prefixes: Vec<Vec<u8>>,
 }
 
 impl Overlay {
-    pub(super) fn begin(&mut self) {
+    pub(super) fn reset(&mut self) {
         self.batch.clear();
         self.rows.clear();
-        self.cleared.clear();
+        self.cleared_prefixes.clear();
     }
 
     /// The batch, to write it or to add rows of other column families.
@@ -36,7 +36,7 @@ impl Overlay {
         if let Some(row) = self.rows.get(key) {
             return Ok(row.clone());
         }
-        if self.cleared.iter().any(|prefix| key.starts_with(prefix)) {
+        if self.cleared_prefixes.iter().any(|prefix| key.starts_with(prefix)) {
             return Ok(None);
         }
         db.get(Cf::Meta, key)
@@ -44,10 +44,10 @@ impl Overlay {
 
     /// Keys of the rows in `from..to`, in ascending order.
     pub(super) fn keys(&self, db: &DataDb, from: &[u8], to: &[u8]) -> Result<Vec<Vec<u8>>, StoreError> {
-        let fresh = self.rows.iter().filter(|(key, row)| row.is_some() && from <= key.as_slice() && key.as_slice() < to);
-        let mut keys: Vec<Vec<u8>> = fresh.map(|(key, _)| key.clone()).collect();
-        db.visit(Cf::Meta, from, to, Direction::Forward, |key, _| {
-            if !self.rows.contains_key(key) && !self.cleared.iter().any(|prefix| key.starts_with(prefix)) {
+        let staged = self.rows.iter().filter(|(key, row)| row.is_some() && from <= key.as_slice() && key.as_slice() < to);
+        let mut keys: Vec<Vec<u8>> = staged.map(|(key, _)| key.clone()).collect();
+        db.scan(Cf::Meta, from, to, Direction::Forward, |key, _| {
+            if !self.rows.contains_key(key) && !self.cleared_prefixes.iter().any(|prefix| key.starts_with(prefix)) {
                 keys.push(key.to_vec());
             }
             true
@@ -58,52 +58,52 @@ impl Overlay {
 
     /// First row in `from..to`.
     pub(super) fn first(&self, db: &DataDb, from: &[u8], to: &[u8]) -> Result<Option<(Vec<u8>, Bytes)>, StoreError> {
-        let fresh = self.rows.iter().filter(|(key, _)| from <= key.as_slice() && key.as_slice() < to);
-        let mut first = fresh.filter_map(|(key, row)| Some((key.clone(), row.clone()?))).min_by(|a, b| a.0.cmp(&b.0));
-        db.visit(Cf::Meta, from, to, Direction::Forward, |key, value| {
-            if first.as_ref().is_some_and(|(fresh, _)| fresh.as_slice() <= key) {
+        let staged = self.rows.iter().filter(|(key, _)| from <= key.as_slice() && key.as_slice() < to);
+        let mut first = staged.filter_map(|(key, row)| Some((key.clone(), row.clone()?))).min_by(|a, b| a.0.cmp(&b.0));
+        db.scan(Cf::Meta, from, to, Direction::Forward, |key, value| {
+            if first.as_ref().is_some_and(|(staged, _)| staged.as_slice() <= key) {
                 return false;
             }
-            let is_there = !self.rows.contains_key(key) && !self.cleared.iter().any(|prefix| key.starts_with(prefix));
-            if is_there {
+            let is_visible = !self.rows.contains_key(key) && !self.cleared_prefixes.iter().any(|prefix| key.starts_with(prefix));
+            if is_visible {
                 first = Some((key.to_vec(), Bytes::copy_from_slice(value)));
             }
-            !is_there
+            !is_visible
         })?;
         Ok(first)
     }
 
     pub(super) fn put(&mut self, key: Vec<u8>, value: &[u8]) {
         self.batch.put(Cf::Meta, &key, value);
-        self.touch(&key);
+        self.mark_list_changed(&key);
         self.rows.insert(key, Some(Bytes::copy_from_slice(value)));
     }
 
     pub(super) fn delete(&mut self, key: Vec<u8>) {
         self.batch.delete(Cf::Meta, &key);
-        self.touch(&key);
+        self.mark_list_changed(&key);
         self.rows.insert(key, None);
     }
 
-    fn touch(&mut self, key: &[u8]) {
-        if let Some((listed, bucket)) = listed(key) {
-            self.batch.touch(listed, bucket);
+    fn mark_list_changed(&mut self, key: &[u8]) {
+        if let Some((list, bucket)) = list_of_key(key) {
+            self.batch.mark_list_changed(list, bucket);
         }
     }
 
     /// Removes every row whose key begins with `prefix`. A few rows are removed individually, because each range tombstone in memory slows down all
     /// reads.
-    pub(super) fn clear(&mut self, db: &DataDb, prefix: Vec<u8>) -> Result<(), StoreError> {
+    pub(super) fn delete_prefix(&mut self, db: &DataDb, prefix: Vec<u8>) -> Result<(), StoreError> {
         let end = keys::prefix_end(&prefix);
-        let stored = db.range(Cf::Meta, &prefix, &end, Direction::Forward, SINGLY_MAX + 1)?;
-        if stored.len() > SINGLY_MAX {
+        let stored = db.range(Cf::Meta, &prefix, &end, Direction::Forward, POINT_DELETES_MAX + 1)?;
+        if stored.len() > POINT_DELETES_MAX {
             self.batch.delete_range(Cf::Meta, &prefix, end);
             self.rows.retain(|key, _| !key.starts_with(&prefix));
-            self.cleared.push(prefix);
+            self.cleared_prefixes.push(prefix);
             return Ok(());
         }
-        let fresh: Vec<Vec<u8>> = self.rows.keys().filter(|key| key.starts_with(&prefix)).cloned().collect();
-        fresh.into_iter().chain(stored.into_iter().map(|(key, _)| key.to_vec())).for_each(|key| self.delete(key));
+        let staged: Vec<Vec<u8>> = self.rows.keys().filter(|key| key.starts_with(&prefix)).cloned().collect();
+        staged.into_iter().chain(stored.into_iter().map(|(key, _)| key.to_vec())).for_each(|key| self.delete(key));
         Ok(())
     }
 }

@@ -19,21 +19,21 @@ pub struct MemberRow {
 row!(MemberRow, "member row": created_at_ms, updated_at_ms);
 
 /// Adds a pending conversation change to a row. `old`: the current value of the row, if there is one.
-pub fn encode_owed(old: Option<&[u8]>, owe: &pb::Owe) -> Vec<u8> {
+pub fn append_pending_update(old: Option<&[u8]>, update: &pb::Owe) -> Vec<u8> {
     let mut out = old.unwrap_or(&[VERSION]).to_vec();
-    out.extend_from_slice(&owe.encode_length_delimited_to_vec());
+    out.extend_from_slice(&update.encode_length_delimited_to_vec());
     out
 }
 
 /// Decodes a row with pending conversation changes, the oldest first.
-pub fn decode_owed(value: &[u8]) -> Result<Vec<pb::Owe>, StoreError> {
-    let shape = || StoreError::Shape { what: "owed row" };
-    let (&VERSION, mut rest) = value.split_first().ok_or_else(shape)? else { return Err(shape()) };
-    let mut all = Vec::new();
+pub fn decode_pending_updates(value: &[u8]) -> Result<Vec<pb::Owe>, StoreError> {
+    let malformed = || StoreError::Malformed { what: "owed row" };
+    let (&VERSION, mut rest) = value.split_first().ok_or_else(malformed)? else { return Err(malformed()) };
+    let mut updates = Vec::new();
     while !rest.is_empty() {
-        all.push(pb::Owe::decode_length_delimited(&mut rest).map_err(|_| shape())?);
+        updates.push(pb::Owe::decode_length_delimited(&mut rest).map_err(|_| malformed())?);
     }
-    Ok(all)
+    Ok(updates)
 }
 
 #[cfg(test)]
@@ -50,14 +50,14 @@ mod tests {
     fn golden_rows_v1() {
         let member = MemberRow { created_at_ms: 1, updated_at_ms: 2 };
         let list = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(pb::ChannelRef { id: "g1".into(), r#type: 2 }) };
-        let place = keys::ListPlace::of(&list).expect("a list");
+        let list_keys = keys::ListKeys::new(&list).expect("a list");
         let row = pb::RowKey { table: pb::Table::Device.into(), id: "u1".into(), sub: 1 };
         let rows = [
             hex(&member.encode()),
             hex(&encode_number(3)),
             hex(&keys::row(&row).expect("a row")),
-            hex(&place.member("ann").expect("a member")),
-            hex(&place.count()),
+            hex(&list_keys.member_key("ann").expect("a member")),
+            hex(&list_keys.count_key()),
         ];
         let mut golden: Vec<&str> = include_str!("../../testdata/rows/v1/shard.hex").lines().collect();
         // The second and the last row belong to locks, which no release has used.
@@ -70,17 +70,17 @@ mod tests {
 
     #[test]
     fn golden_rows_of_plugins_v1() {
-        let place = keys::ListPlace::of(&wk_proto::Binding::list()).expect("a list");
-        let binding = wk_proto::Binding { uid: "bot".into(), no: "wk.plugin.x".into() };
-        let member = place.member(&binding.member()).expect("a member");
+        let list_keys = keys::ListKeys::new(&wk_proto::Binding::list_key()).expect("a list");
+        let binding = wk_proto::Binding { uid: "bot".into(), plugin_no: "wk.plugin.x".into() };
+        let member = list_keys.member_key(&binding.to_member()).expect("a member");
         assert_eq!(hex(&member), include_str!("../../testdata/rows/v1/plugins.hex").trim());
-        assert_eq!(wk_proto::Binding::parse(&binding.member()), Some(binding));
+        assert_eq!(wk_proto::Binding::parse(&binding.to_member()), Some(binding));
     }
 
     #[test]
     fn golden_rows_of_conversations_v1() {
         let channel = pb::ChannelRef { id: "g1____cmd".into(), r#type: 2 };
-        let joined = pb::Owe {
+        let join_update = pb::Owe {
             channel: Some(channel.clone()),
             how: pb::How::Join.into(),
             uids: vec!["ann".into(), "bob".into()],
@@ -88,17 +88,17 @@ mod tests {
             last_command: 3,
             ..pb::Owe::default()
         };
-        let left = pb::Owe { how: pb::How::Leave.into(), ..joined.clone() };
-        let owed = encode_owed(Some(&encode_owed(None, &joined)), &left);
+        let leave_update = pb::Owe { how: pb::How::Leave.into(), ..join_update.clone() };
+        let pending = append_pending_update(Some(&append_pending_update(None, &join_update)), &leave_update);
         let rows = [
             hex(&keys::conversation("ann", &channel).expect("a conversation")),
-            hex(&keys::offers("ann").expect("offers")),
-            hex(&keys::owed(&channel, 7).expect("a debt")),
-            hex(&owed),
+            hex(&keys::unacked_syncs("ann").expect("offers")),
+            hex(&keys::pending_update(&channel, 7).expect("a debt")),
+            hex(&pending),
         ];
         let golden: Vec<&str> = include_str!("../../testdata/rows/v1/owed.hex").lines().collect();
         assert_eq!(rows.iter().map(String::as_str).collect::<Vec<_>>(), golden);
-        assert_eq!(decode_owed(&owed).expect("own row"), [joined, left]);
-        assert!(decode_owed(&[]).is_err() && decode_owed(&[2]).is_err() && decode_owed(&[1, 9]).is_err());
+        assert_eq!(decode_pending_updates(&pending).expect("own row"), [join_update, leave_update]);
+        assert!(decode_pending_updates(&[]).is_err() && decode_pending_updates(&[2]).is_err() && decode_pending_updates(&[1, 9]).is_err());
     }
 }

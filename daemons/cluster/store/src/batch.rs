@@ -3,7 +3,7 @@
 use wk_types::Bucket;
 
 use crate::cf::Cf;
-use crate::listed::Listed;
+use crate::change_counters::ListKind;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Op {
@@ -25,8 +25,8 @@ struct Span {
 pub struct Batch {
     ops: Vec<Op>,
     bytes: Vec<u8>,
-    touched: Vec<(Listed, Bucket)>,
-    written: Vec<(Bucket, i64)>,
+    changed_lists: Vec<(ListKind, Bucket)>,
+    message_times: Vec<(Bucket, i64)>,
 }
 
 impl Batch {
@@ -36,42 +36,42 @@ impl Batch {
 
     /// Adds or replaces a row.
     pub fn put(&mut self, cf: Cf, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
-        let key = self.keep(key.as_ref());
-        let value = self.keep(value.as_ref());
+        let key = self.push_bytes(key.as_ref());
+        let value = self.push_bytes(value.as_ref());
         self.ops.push(Op::Put { cf, key, value });
     }
 
     /// Removes a row. A missing row is not an error.
     pub fn delete(&mut self, cf: Cf, key: impl AsRef<[u8]>) {
-        let key = self.keep(key.as_ref());
+        let key = self.push_bytes(key.as_ref());
         self.ops.push(Op::Delete { cf, key });
     }
 
     /// Removes all rows with `from <= key < to`.
     pub fn delete_range(&mut self, cf: Cf, from: impl AsRef<[u8]>, to: impl AsRef<[u8]>) {
-        let from = self.keep(from.as_ref());
-        let to = self.keep(to.as_ref());
+        let from = self.push_bytes(from.as_ref());
+        let to = self.push_bytes(to.as_ref());
         self.ops.push(Op::DeleteRange { cf, from, to });
     }
 
     /// Records that a row of this list was added or removed, or has moved within the list.
-    pub fn touch(&mut self, listed: Listed, bucket: Bucket) {
-        self.touched.push((listed, bucket));
+    pub fn mark_list_changed(&mut self, list: ListKind, bucket: Bucket) {
+        self.changed_lists.push((list, bucket));
     }
 
     /// Lists and buckets with changed rows.
-    pub(crate) fn touched(&self) -> &[(Listed, Bucket)] {
-        &self.touched
+    pub(crate) fn changed_lists(&self) -> &[(ListKind, Bucket)] {
+        &self.changed_lists
     }
 
-    /// Records that a message was stored in this bucket. `ms`: its time, in ms since 1970.
-    pub fn wrote(&mut self, bucket: Bucket, ms: i64) {
-        self.written.push((bucket, ms));
+    /// Records that a message was stored in this bucket. `time_ms`: its time, in ms since 1970.
+    pub fn record_message_time(&mut self, bucket: Bucket, time_ms: i64) {
+        self.message_times.push((bucket, time_ms));
     }
 
     /// Times of the stored messages, by bucket.
-    pub(crate) fn written(&self) -> &[(Bucket, i64)] {
-        &self.written
+    pub(crate) fn message_times(&self) -> &[(Bucket, i64)] {
+        &self.message_times
     }
 
     /// Number of row changes.
@@ -93,23 +93,23 @@ impl Batch {
     pub fn clear(&mut self) {
         self.ops.clear();
         self.bytes.clear();
-        self.touched.clear();
-        self.written.clear();
+        self.changed_lists.clear();
+        self.message_times.clear();
     }
 
-    fn keep(&mut self, bytes: &[u8]) -> Span {
+    fn push_bytes(&mut self, bytes: &[u8]) -> Span {
         let start = self.bytes.len();
         self.bytes.extend_from_slice(bytes);
         Span { start, end: self.bytes.len() }
     }
 
     fn slice(&self, span: Span) -> &[u8] {
-        // INVARIANT: only `keep` creates spans, and the buffer only grows, so the range always exists.
+        // INVARIANT: only `push_bytes` creates spans, and the buffer only grows, so the range always exists.
         self.bytes.get(span.start..span.end).unwrap_or_default()
     }
 
     /// Keys of the changed rows of a column family. `None`: a range of rows is removed.
-    pub(crate) fn changed(&self, family: Cf) -> impl Iterator<Item = Option<&[u8]>> {
+    pub(crate) fn changed_keys(&self, family: Cf) -> impl Iterator<Item = Option<&[u8]>> {
         self.ops.iter().filter_map(move |op| match *op {
             Op::Put { cf, key, .. } | Op::Delete { cf, key } if cf == family => Some(Some(self.slice(key))),
             Op::DeleteRange { cf, .. } if cf == family => Some(None),

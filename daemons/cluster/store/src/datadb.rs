@@ -13,22 +13,22 @@ use wk_types::Bucket;
 
 use crate::batch::{Batch, BatchSink};
 use crate::cf::Cf;
-use crate::engine::{self, Db};
+use crate::change_counters::{ChangeCounters, ListKind};
 use crate::error::{OpenError, StoreError};
-use crate::fault::{Faults, IoPoint};
-use crate::garbage::Garbage;
+use crate::fault::{FaultInjector, IoPoint};
+use crate::index_gc::IndexGc;
 use crate::keys::{self, ChannelNumber};
-use crate::limits::{RANGE_BYTES, WRITE_BYTES_PER_S_MIN};
-use crate::listed::{Changes, Listed};
+use crate::limits::{RANGE_DELETE_COST_BYTES, WRITE_BYTES_PER_S_MIN};
 use crate::options::Options;
+use crate::rocksdb_options::{self, Db};
 
-pub use copy::{GroupRows, Staged};
-pub use read::{Direction, Step};
-pub use room::can_link;
+pub use disk_space::can_hard_link;
+pub use read::{Direction, ScanStep};
+pub use snapshot::{GroupRows, StagedSnapshot};
 
-mod copy;
+mod disk_space;
 mod read;
-mod room;
+mod snapshot;
 
 /// Sizes of the data database, for metrics. All sizes are estimates of RocksDB.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -46,24 +46,24 @@ pub struct DataStats {
 struct Inner {
     db: Db,
     path: PathBuf,
-    faults: Arc<dyn Faults>,
-    write: WriteOptions,
-    unflushed: AtomicU64,
-    garbage: Garbage,
-    changes: Changes,
+    faults: Arc<dyn FaultInjector>,
+    write_options: WriteOptions,
+    unflushed_bytes: AtomicU64,
+    index_gc: IndexGc,
+    counters: ChangeCounters,
     /// Options for writing table files, in the order of [`Cf::ALL`].
-    tables: Vec<rocksdb::Options>,
+    table_options: Vec<rocksdb::Options>,
     /// [`DataStats::files_bytes`] at the last call of [`DataDb::stats`].
-    files: AtomicU64,
-    /// Size of the copies of groups that were received from other nodes but are not installed yet. Unit: bytes.
-    staged: AtomicU64,
-    /// Disk space for copies.
-    room: room::Room,
+    files_bytes: AtomicU64,
+    /// Size of the snapshots of groups that were received from other nodes but are not installed yet. Unit: bytes.
+    staged_bytes: AtomicU64,
+    /// Disk space for snapshots.
+    disk_guard: disk_space::DiskGuard,
     /// Locked for reading while the rows of a group are replaced.
-    installs: RwLock<()>,
+    install_lock: RwLock<()>,
     /// Held during a flush. Each flush starts new write buffers in all column families. If several buffers wait to be flushed, RocksDB slows down all
     /// writes.
-    flushing: Mutex<()>,
+    flush_lock: Mutex<()>,
 }
 
 /// Data database of a node. Cheap to clone. The files are closed with the last clone.
@@ -71,7 +71,7 @@ struct Inner {
 pub struct DataDb {
     inner: Arc<Inner>,
     /// Whether reads fail instead of waiting for the disk.
-    only_memory: bool,
+    is_memory_only: bool,
 }
 
 fn engine_error(path: &Path, error: &StoreError) -> OpenError {
@@ -84,58 +84,62 @@ impl DataDb {
     /// # Errors
     /// [`OpenError`]: folder, lock, corruption, or another version of the key format.
     pub fn open(path: &Path, options: &Options) -> Result<Self, OpenError> {
-        std::fs::create_dir_all(path).map_err(|source| OpenError::Folder { path: path.into(), source })?;
-        let garbage = Garbage::default();
-        let db = Db::open_cf_descriptors(&engine::data_options(options, path), path, engine::data_families(options, &garbage))
-            .map_err(|error| OpenError::Engine { path: path.into(), source: error.into() })?;
-        let mut write = WriteOptions::default();
-        write.disable_wal(true);
+        std::fs::create_dir_all(path).map_err(|source| OpenError::CreateFolder { path: path.into(), source })?;
+        let index_gc = IndexGc::default();
+        let db = Db::open_cf_descriptors(
+            &rocksdb_options::data_options(options, path),
+            path,
+            rocksdb_options::data_families(options, &index_gc),
+        )
+        .map_err(|error| OpenError::Engine { path: path.into(), source: error.into() })?;
+        let mut write_options = WriteOptions::default();
+        write_options.disable_wal(true);
         let inner = Inner {
             db,
             path: path.into(),
             faults: Arc::clone(&options.faults),
-            write,
-            unflushed: AtomicU64::new(0),
-            garbage,
-            changes: Changes::default(),
-            tables: engine::table_options(options),
-            files: AtomicU64::new(0),
-            staged: AtomicU64::new(0),
-            room: room::Room::new(options.disk_reserve_bytes),
-            installs: RwLock::new(()),
-            flushing: Mutex::new(()),
+            write_options,
+            unflushed_bytes: AtomicU64::new(0),
+            index_gc,
+            counters: ChangeCounters::default(),
+            table_options: rocksdb_options::table_options(options),
+            files_bytes: AtomicU64::new(0),
+            staged_bytes: AtomicU64::new(0),
+            disk_guard: disk_space::DiskGuard::new(options.disk_reserve_bytes),
+            install_lock: RwLock::new(()),
+            flush_lock: Mutex::new(()),
         };
-        let this = Self { inner: Arc::new(inner), only_memory: false };
+        let this = Self { inner: Arc::new(inner), is_memory_only: false };
         this.check_format()?;
-        copy::forget(&this).map_err(|error| engine_error(path, &error))?;
+        snapshot::remove_orphan_folders(&this).map_err(|error| engine_error(path, &error))?;
         Ok(this)
     }
 
     /// Compares the key format of the database with that of this program. In a new database, writes the format row, which is durable after the first
     /// flush.
     fn check_format(&self) -> Result<(), OpenError> {
-        let engine = |error: StoreError| engine_error(&self.inner.path, &error);
-        let key = keys::format();
-        match self.get(Cf::Sys, key).map_err(engine)? {
+        let map_error = |error: StoreError| engine_error(&self.inner.path, &error);
+        let key = keys::format_version();
+        match self.get(Cf::Sys, key).map_err(map_error)? {
             None => {
                 let mut batch = Batch::new();
                 batch.put(Cf::Sys, key, keys::FORMAT_VERSION.to_be_bytes());
-                self.write(&batch).map_err(engine)
+                self.write(&batch).map_err(map_error)
             }
             Some(value) => {
                 let found = value.as_ref().try_into().map(u32::from_be_bytes).unwrap_or(0);
                 if found == keys::FORMAT_VERSION {
                     return Ok(());
                 }
-                Err(OpenError::Format { path: self.inner.path.clone(), found, known: keys::FORMAT_VERSION })
+                Err(OpenError::FormatMismatch { path: self.inner.path.clone(), found, supported: keys::FORMAT_VERSION })
             }
         }
     }
 
     /// Returns a handle for threads that must not block. Reads of rows that are only on disk, and of ranges larger than
-    /// [`IN_MEMORY_BYTES_MAX`](crate::limits::IN_MEMORY_BYTES_MAX), fail with [`StoreError::NotInMemory`].
-    pub fn in_memory(&self) -> Self {
-        Self { only_memory: true, ..self.clone() }
+    /// [`MEMORY_READ_BYTES_MAX`](crate::limits::MEMORY_READ_BYTES_MAX), fail with [`StoreError::NotInMemory`].
+    pub fn memory_only(&self) -> Self {
+        Self { is_memory_only: true, ..self.clone() }
     }
 
     /// Writes all changes of `batch` at once. They are visible when this returns, and durable after the next [`DataDb::flush`].
@@ -143,23 +147,23 @@ impl DataDb {
     /// # Errors
     /// [`StoreError::Write`]. None of the changes is visible then.
     pub fn write(&self, batch: &Batch) -> Result<(), StoreError> {
-        self.fault(IoPoint::DataWrite, StoreError::Write)?;
-        let mut sink = Sink { db: self, batch: WriteBatch::with_capacity_bytes(batch.bytes() + 16 * batch.len()), ranges: 0 };
+        self.check_fault(IoPoint::DataWrite, StoreError::Write)?;
+        let mut sink = RocksSink { db: self, batch: WriteBatch::with_capacity_bytes(batch.bytes() + 16 * batch.len()), deleted_ranges: 0 };
         batch.replay(&mut sink);
-        self.inner.db.write_opt(sink.batch, &self.inner.write).map_err(|error| StoreError::Write(error.into()))?;
-        self.inner.unflushed.fetch_add(batch.bytes() as u64 + sink.ranges * RANGE_BYTES, Ordering::Relaxed);
-        batch.written().iter().for_each(|(bucket, ms)| self.inner.changes.wrote(*bucket, *ms));
-        batch.touched().iter().for_each(|(listed, bucket)| self.inner.changes.add(*listed, *bucket));
+        self.inner.db.write_opt(sink.batch, &self.inner.write_options).map_err(|error| StoreError::Write(error.into()))?;
+        self.inner.unflushed_bytes.fetch_add(batch.bytes() as u64 + sink.deleted_ranges * RANGE_DELETE_COST_BYTES, Ordering::Relaxed);
+        batch.message_times().iter().for_each(|(bucket, time_ms)| self.inner.counters.record_message_time(*bucket, *time_ms));
+        batch.changed_lists().iter().for_each(|(list, bucket)| self.inner.counters.bump_list(*list, *bucket));
         let mut has_range = false;
-        for key in batch.changed(Cf::Chan) {
+        for key in batch.changed_keys(Cf::Chan) {
             match key {
-                Some(_) => self.inner.changes.changed(key),
+                Some(_) => self.inner.counters.bump_channel(key),
                 None => has_range = true,
             }
         }
         if has_range {
-            // Call this only once per batch, because it increments a million counters, and installing a copy of a group removes one range per bucket.
-            self.inner.changes.changed(None);
+            // Call this only once per batch, because it increments a million counters, and installing a snapshot of a group removes one range per bucket.
+            self.inner.counters.bump_channel(None);
         }
         Ok(())
     }
@@ -167,19 +171,19 @@ impl DataDb {
     /// Counter that grows whenever the row with this key in [`Cf::Chan`] changes. Read the counter before the row: the row is current as long as the
     /// counter is unchanged.
     #[must_use]
-    pub fn version(&self, channel: &[u8]) -> u32 {
-        self.inner.changes.version(channel)
+    pub fn channel_version(&self, channel: &[u8]) -> u32 {
+        self.inner.counters.channel_version(channel)
     }
 
     /// Counter that grows whenever a row of a list is added, removed or moved in a bucket. Read the counter before the rows: they are current as long
     /// as the counter is unchanged.
-    pub fn changes(&self, listed: Listed, bucket: Bucket) -> u64 {
-        self.inner.changes.count(listed, bucket)
+    pub fn list_version(&self, list: ListKind, bucket: Bucket) -> u64 {
+        self.inner.counters.list_version(list, bucket)
     }
 
     /// Time of the newest message that was stored in a bucket since the database was opened. 0: none was stored. Unit: ms since 1970.
-    pub fn written_ms(&self, bucket: Bucket) -> i64 {
-        self.inner.changes.written_ms(bucket)
+    pub fn last_message_ms(&self, bucket: Bucket) -> i64 {
+        self.inner.counters.last_message_ms(bucket)
     }
 
     /// Makes all earlier writes durable, in all column families together. Blocks until the data are on disk.
@@ -187,19 +191,19 @@ impl DataDb {
     /// # Errors
     /// [`StoreError::Flush`]. The durable state is then still the previous one, and consistent.
     pub fn flush(&self) -> Result<(), StoreError> {
-        self.fault(IoPoint::DataFlush, StoreError::Flush)?;
-        let _turn = self.inner.flushing.lock();
-        let before = self.inner.unflushed.load(Ordering::Relaxed);
-        let garbage = self.inner.garbage.flushing();
+        self.check_fault(IoPoint::DataFlush, StoreError::Flush)?;
+        let _guard = self.inner.flush_lock.lock();
+        let before = self.inner.unflushed_bytes.load(Ordering::Relaxed);
+        let trims = self.inner.index_gc.begin_flush();
         let mut options = FlushOptions::default();
         options.set_wait(true);
-        let families: Vec<_> = Cf::ALL.into_iter().map(|cf| self.family(cf)).collect();
+        let families: Vec<_> = Cf::ALL.into_iter().map(|cf| self.cf_handle(cf)).collect();
         if let Err(error) = self.inner.db.flush_cfs_opt(&families, &options) {
-            self.inner.garbage.not_flushed(garbage);
+            self.inner.index_gc.abort_flush(trims);
             return Err(StoreError::Flush(error.into()));
         }
-        self.inner.unflushed.fetch_sub(before, Ordering::Relaxed);
-        self.inner.garbage.flushed(garbage);
+        self.inner.unflushed_bytes.fetch_sub(before, Ordering::Relaxed);
+        self.inner.index_gc.commit_flush(trims);
         Ok(())
     }
 
@@ -210,11 +214,11 @@ impl DataDb {
     /// [`StoreError::Flush`]. There is no copy then.
     pub fn checkpoint(&self, path: &Path) -> Result<(), StoreError> {
         // Waits until no group is being replaced, because the copy would lack the table files that are not installed yet.
-        let _whole = self.inner.installs.write();
+        let _guard = self.inner.install_lock.write();
         // RocksDB would flush as well, but then the counters would not be updated.
         self.flush()?;
-        let made = Checkpoint::new(&self.inner.db).and_then(|checkpoint| checkpoint.create_checkpoint(path));
-        made.map_err(|error| StoreError::Flush(error.into()))
+        let created = Checkpoint::new(&self.inner.db).and_then(|checkpoint| checkpoint.create_checkpoint(path));
+        created.map_err(|error| StoreError::Flush(error.into()))
     }
 
     /// Creates a database from the table files in folder `path`, even if other files are missing. Blocks until the data are on disk.
@@ -222,14 +226,14 @@ impl DataDb {
     /// # Errors
     /// [`OpenError::Engine`].
     pub fn repair(path: &Path, options: &Options) -> Result<(), OpenError> {
-        let repaired = Db::repair(&engine::data_options(options, path), path);
+        let repaired = Db::repair(&rocksdb_options::data_options(options, path), path);
         repaired.map_err(|error| OpenError::Engine { path: path.into(), source: error.into() })
     }
 
-    /// Records that the messages of a channel below sequence `first` were removed. Call it after writing the batch that removes them. From the next
+    /// Records that the messages of a channel below sequence `first_seq` were removed. Call it after writing the batch that removes them. From the next
     /// flush on, compactions drop their index rows.
-    pub fn trimmed(&self, bucket: Bucket, channel: ChannelNumber, first: u64) {
-        self.inner.garbage.below(bucket, channel, first);
+    pub fn record_trim(&self, bucket: Bucket, channel: ChannelNumber, first_seq: u64) {
+        self.inner.index_gc.record_trim(bucket, channel, first_seq);
     }
 
     /// Rewrites the files with keys in `from..to`, to free the space of removed rows. Blocks until this is done. Flushes and other compactions
@@ -237,30 +241,30 @@ impl DataDb {
     pub fn compact(&self, cf: Cf, from: &[u8], to: &[u8]) {
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
-        self.inner.db.compact_range_cf_opt(self.family(cf), Some(from), Some(to), &options);
+        self.inner.db.compact_range_cf_opt(self.cf_handle(cf), Some(from), Some(to), &options);
     }
 
     /// Whether writes wait, or soon will, because flushes and compactions are too slow.
-    pub fn is_behind(&self) -> bool {
-        let number = |name: &str| self.inner.db.property_int_value(name).ok().flatten().unwrap_or(0);
-        let rate = number("rocksdb.actual-delayed-write-rate");
-        number("rocksdb.is-write-stopped") != 0 || (1..WRITE_BYTES_PER_S_MIN).contains(&rate)
+    pub fn is_write_stalled(&self) -> bool {
+        let property = |name: &str| self.inner.db.property_int_value(name).ok().flatten().unwrap_or(0);
+        let rate = property("rocksdb.actual-delayed-write-rate");
+        property("rocksdb.is-write-stopped") != 0 || (1..WRITE_BYTES_PER_S_MIN).contains(&rate)
     }
 
     /// Size of keys and values written since the last successful flush. Unit: bytes.
     pub fn unflushed_bytes(&self) -> u64 {
-        self.inner.unflushed.load(Ordering::Relaxed)
+        self.inner.unflushed_bytes.load(Ordering::Relaxed)
     }
 
     /// Sizes, for metrics. Properties without a value count as 0.
     #[must_use]
     pub fn stats(&self) -> DataStats {
         let sum = |name: &str| {
-            let one = |cf| self.inner.db.property_int_value_cf(self.family(cf), name).ok().flatten().unwrap_or(0);
-            Cf::ALL.into_iter().map(one).sum()
+            let per_family = |cf| self.inner.db.property_int_value_cf(self.cf_handle(cf), name).ok().flatten().unwrap_or(0);
+            Cf::ALL.into_iter().map(per_family).sum()
         };
         let files_bytes = sum("rocksdb.live-sst-files-size");
-        self.inner.files.store(files_bytes, Ordering::Relaxed);
+        self.inner.files_bytes.store(files_bytes, Ordering::Relaxed);
         DataStats {
             files_bytes,
             memtables_bytes: sum("rocksdb.cur-size-all-mem-tables"),
@@ -269,26 +273,26 @@ impl DataDb {
         }
     }
 
-    /// Size of the files at the last call of [`DataDb::stats`], plus the size of received copies that are not installed yet. Shows the progress of a
+    /// Size of the files at the last call of [`DataDb::stats`], plus the size of received snapshots that are not installed yet. Shows the progress of a
     /// new node that copies the data. Never blocks. Unit: bytes.
-    pub fn arrived_bytes(&self) -> u64 {
-        self.inner.files.load(Ordering::Relaxed) + self.inner.staged.load(Ordering::Relaxed)
+    pub fn stored_and_staged_bytes(&self) -> u64 {
+        self.inner.files_bytes.load(Ordering::Relaxed) + self.inner.staged_bytes.load(Ordering::Relaxed)
     }
 
     /// Estimated size of the files between two keys. Rows in memtables do not count. Unit: bytes.
     pub fn range_bytes(&self, cf: Cf, from: &[u8], to: &[u8]) -> u64 {
-        self.inner.db.get_approximate_sizes_cf(self.family(cf), &[rocksdb::Range::new(from, to)]).into_iter().sum()
+        self.inner.db.get_approximate_sizes_cf(self.cf_handle(cf), &[rocksdb::Range::new(from, to)]).into_iter().sum()
     }
 
     pub fn path(&self) -> &Path {
         &self.inner.path
     }
 
-    fn family(&self, cf: Cf) -> &rocksdb::ColumnFamily {
+    fn cf_handle(&self, cf: Cf) -> &rocksdb::ColumnFamily {
         self.inner.db.cf_handle(cf.name()).expect("open creates every family of Cf::ALL")
     }
 
-    fn fault(&self, point: IoPoint, wrap: fn(crate::EngineError) -> StoreError) -> Result<(), StoreError> {
+    fn check_fault(&self, point: IoPoint, wrap: fn(crate::EngineError) -> StoreError) -> Result<(), StoreError> {
         self.inner.faults.check(point).map_err(|error| wrap(error.into()))
     }
 }
@@ -299,25 +303,25 @@ impl std::fmt::Debug for DataDb {
     }
 }
 
-struct Sink<'a> {
+struct RocksSink<'a> {
     db: &'a DataDb,
     batch: WriteBatch,
     /// Number of message ranges that the batch removes.
-    ranges: u64,
+    deleted_ranges: u64,
 }
 
-impl BatchSink for Sink<'_> {
+impl BatchSink for RocksSink<'_> {
     fn put(&mut self, cf: Cf, key: &[u8], value: &[u8]) {
-        self.batch.put_cf(self.db.family(cf), key, value);
+        self.batch.put_cf(self.db.cf_handle(cf), key, value);
     }
 
     fn delete(&mut self, cf: Cf, key: &[u8]) {
-        self.batch.delete_cf(self.db.family(cf), key);
+        self.batch.delete_cf(self.db.cf_handle(cf), key);
     }
 
     fn delete_range(&mut self, cf: Cf, from: &[u8], to: &[u8]) {
-        self.ranges += u64::from(cf == Cf::Msg);
-        self.batch.delete_range_cf(self.db.family(cf), from, to);
+        self.deleted_ranges += u64::from(cf == Cf::Msg);
+        self.batch.delete_range_cf(self.db.cf_handle(cf), from, to);
     }
 }
 
@@ -326,34 +330,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_ranges_are_due_for_a_flush() {
+    fn range_deletes_count_towards_flush_threshold() {
         let dir = tempfile::tempdir().unwrap();
         let db = DataDb::open(dir.path(), &Options::default()).unwrap();
         let mut batch = Batch::new();
         (0..2048_u64).for_each(|n| batch.delete_range(Cf::Msg, n.to_be_bytes(), (n + 1).to_be_bytes()));
         db.write(&batch).unwrap();
-        assert!(db.unflushed_bytes() >= crate::limits::FLUSH_BYTES);
+        assert!(db.unflushed_bytes() >= crate::limits::FLUSH_THRESHOLD_BYTES);
         db.flush().unwrap();
         assert_eq!(db.unflushed_bytes(), 0);
     }
 
     #[test]
-    fn several_removed_ranges_count_as_one_change_of_a_channel() {
+    fn range_deletes_bump_channel_version_once() {
         let dir = tempfile::tempdir().unwrap();
         let db = DataDb::open(dir.path(), &Options::default()).unwrap();
-        let before = db.version(b"a");
+        let before = db.channel_version(b"a");
         let mut batch = Batch::new();
         (0_u8..9).for_each(|n| batch.delete_range(Cf::Chan, [n], [n + 1]));
         db.write(&batch).unwrap();
-        assert_eq!(db.version(b"a"), before + 1);
+        assert_eq!(db.channel_version(b"a"), before + 1);
     }
 
     #[test]
-    fn a_database_with_too_many_files_is_behind() {
+    fn too_many_level0_files_report_write_stall() {
         let dir = tempfile::tempdir().unwrap();
         let db = DataDb::open(dir.path(), &Options::default()).unwrap();
-        assert!(!db.is_behind());
-        let set = |options: &[(&str, &str)]| db.inner.db.set_options_cf(db.family(Cf::Meta), options).unwrap();
+        assert!(!db.is_write_stalled());
+        let set = |options: &[(&str, &str)]| db.inner.db.set_options_cf(db.cf_handle(Cf::Meta), options).unwrap();
         set(&[("disable_auto_compactions", "true")]);
         for number in 0_u8..3 {
             let mut batch = Batch::new();
@@ -365,9 +369,9 @@ mod tests {
         db.inner.db.cancel_all_background_work(true);
         set(&[("level0_file_num_compaction_trigger", "2"), ("level0_slowdown_writes_trigger", "2"), ("level0_stop_writes_trigger", "3")]);
         set(&[("disable_auto_compactions", "false")]);
-        assert!(db.is_behind(), "the next write would wait for a compaction");
+        assert!(db.is_write_stalled(), "the next write would wait for a compaction");
         set(&[("level0_stop_writes_trigger", "36"), ("level0_slowdown_writes_trigger", "20")]);
-        assert!(!db.is_behind());
+        assert!(!db.is_write_stalled());
     }
 
     #[test]
@@ -381,12 +385,15 @@ mod tests {
         db.flush().unwrap();
         for number in (0..300_000).step_by(499) {
             // A row whose index or filter is not cached must not look absent.
-            assert!(!matches!(db.in_memory().get(Cf::Meta, key(number)), Ok(None)));
-            assert!(!matches!(db.in_memory().range(Cf::Meta, key(number), [0xff; 9], Direction::Forward, 1), Ok(rows) if rows.is_empty()));
+            assert!(!matches!(db.memory_only().get(Cf::Meta, key(number)), Ok(None)));
+            assert!(
+                !matches!(db.memory_only().range(Cf::Meta, key(number), [0xff; 9], Direction::Forward, 1), Ok(rows) if rows.is_empty())
+            );
             assert!(db.get(Cf::Meta, key(number)).unwrap().is_some());
         }
-        let outside = db.inner.db.property_int_value_cf(db.family(Cf::Meta), "rocksdb.estimate-table-readers-mem").unwrap().unwrap();
-        let used = outside + options.cache.get_usage() as u64;
+        let reader_bytes =
+            db.inner.db.property_int_value_cf(db.cf_handle(Cf::Meta), "rocksdb.estimate-table-readers-mem").unwrap().unwrap();
+        let used = reader_bytes + options.cache.get_usage() as u64;
         assert!(used < 128 << 10, "{used} bytes are used, and the filter alone has 375,000");
     }
 

@@ -24,7 +24,7 @@ impl From<std::io::Error> for EngineError {
 pub enum OpenError {
     /// The folder could not be created.
     #[error("folder {path} cannot be created")]
-    Folder {
+    CreateFolder {
         path: PathBuf,
         #[source]
         source: std::io::Error,
@@ -37,22 +37,24 @@ pub enum OpenError {
         source: EngineError,
     },
     /// Synced data cannot be read any more. Nothing is repaired: the operator has to restore the data, or to accept the loss.
-    #[error("raft log in {}: {what}. Restore the folder; or, if it is lost for good, start once with `storage.acceptLogLoss: {accept}`: messages that only the log had are gone then", folder.display())]
-    Loss {
+    #[error("raft log in {}: {what}. Restore the folder; or, if it is lost for good, start once with `storage.acceptLogLoss: {accept_token}`: messages that only the log had are gone then", folder.display())]
+    LogLoss {
         folder: PathBuf,
         /// Description and position of the missing data.
         what: String,
         /// Value of [`crate::Options::accepted_loss`] that accepts this loss.
-        accept: String,
+        accept_token: String,
     },
     /// The database was written by a program with another key format.
-    #[error("database {path} has key format {found}, this program knows {known}: use the program that wrote it, or another data folder")]
-    Format {
+    #[error(
+        "database {path} has key format {found}, this program knows {supported}: use the program that wrote it, or another data folder"
+    )]
+    FormatMismatch {
         path: PathBuf,
         /// Version of the database.
         found: u32,
         /// Version of this program.
-        known: u32,
+        supported: u32,
     },
 }
 
@@ -61,7 +63,7 @@ pub enum StoreError {
     /// A read has failed because of a device error or a wrong checksum.
     #[error("read failed")]
     Read(#[source] EngineError),
-    /// A row is only on disk, or the range is too large, see [`crate::DataDb::in_memory`].
+    /// A row is only on disk, or the range is too large, see [`crate::DataDb::memory_only`].
     #[error("rows cannot be read without waiting")]
     NotInMemory,
     /// A write to the write-ahead log or the memtable has failed.
@@ -75,15 +77,15 @@ pub enum StoreError {
     Flush(#[source] EngineError),
     /// A stored key or value does not have the expected format.
     #[error("stored {what} has an unknown shape")]
-    Shape {
+    Malformed {
         /// Kind of the data.
         what: &'static str,
     },
-    /// There is no disk space for the copy of a group.
-    #[error("{why}")]
-    Full {
+    /// There is no disk space for the snapshot of a group.
+    #[error("{reason}")]
+    DiskFull {
         /// Text for the operator.
-        why: String,
+        reason: String,
     },
     /// The log writer has stopped, after an earlier failure or at shutdown.
     #[error("log writer is stopped")]

@@ -23,7 +23,7 @@ pub enum IoPoint {
 }
 
 /// Decides whether an I/O call fails.
-pub trait Faults: Send + Sync + std::fmt::Debug {
+pub trait FaultInjector: Send + Sync + std::fmt::Debug {
     /// Called at each of these points.
     ///
     /// # Errors
@@ -35,7 +35,7 @@ pub trait Faults: Send + Sync + std::fmt::Debug {
 #[derive(Debug, Default, Clone, Copy)]
 pub struct NoFaults;
 
-impl Faults for NoFaults {
+impl FaultInjector for NoFaults {
     fn check(&self, _point: IoPoint) -> io::Result<()> {
         Ok(())
     }

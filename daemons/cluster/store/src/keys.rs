@@ -27,21 +27,21 @@ pub struct ChannelNumber(pub u64);
 
 /// Hashes in the key of an index row by client number. The payload is included, because the same number with another payload is another message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct ClientNo {
+pub struct ClientMsgHash {
     /// [`hash64`] of sender and client number.
-    pub number: u64,
+    pub msg_no_hash: u64,
     /// [`hash_payload`] of the payload.
-    pub payload: u64,
+    pub payload_hash: u64,
 }
 
-impl ClientNo {
+impl ClientMsgHash {
     /// Calculates the hashes of a message.
-    pub fn of(from_uid: &str, client_msg_no: &str, payload: &[u8]) -> Self {
-        Self { number: Self::number_of(from_uid, client_msg_no), payload: hash_payload(payload) }
+    pub fn for_message(from_uid: &str, client_msg_no: &str, payload: &[u8]) -> Self {
+        Self { msg_no_hash: Self::hash_msg_no(from_uid, client_msg_no), payload_hash: hash_payload(payload) }
     }
 
-    /// Calculates only [`Self::number`].
-    pub fn number_of(from_uid: &str, client_msg_no: &str) -> u64 {
+    /// Calculates only [`Self::msg_no_hash`].
+    pub fn hash_msg_no(from_uid: &str, client_msg_no: &str) -> u64 {
         hash64(&[from_uid.as_bytes(), client_msg_no.as_bytes()])
     }
 }
@@ -60,36 +60,36 @@ pub enum SysKind {
     Cursors = 3,
     /// Identity of the node and the cluster (group 0).
     Identity = 4,
-    /// Mark of an unfinished installation of a copy.
-    Installing = 5,
+    /// Marker of an unfinished installation of a snapshot.
+    PendingInstall = 5,
     /// Members of the cluster (group 0).
     Members = 6,
     /// Newest journal row of each bucket of a group.
-    Newest = 7,
+    JournalHeads = 7,
     /// Largest sequence number of the channels that a group has removed.
-    Retired = 8,
+    RemovedSeqMax = 8,
     /// Restores of a channel group.
-    Restored = 9,
+    Restores = 9,
 }
 
 impl SysKind {
     fn from_byte(byte: u8) -> Option<Self> {
-        let of_groups = [Self::Applied, Self::Allocator, Self::Cursors, Self::Newest, Self::Retired, Self::Restored];
-        of_groups.into_iter().chain([Self::Format, Self::Identity, Self::Installing, Self::Members]).find(|kind| *kind as u8 == byte)
+        let group_kinds = [Self::Applied, Self::Allocator, Self::Cursors, Self::JournalHeads, Self::RemovedSeqMax, Self::Restores];
+        group_kinds.into_iter().chain([Self::Format, Self::Identity, Self::PendingInstall, Self::Members]).find(|kind| *kind as u8 == byte)
     }
 }
 
 /// Index kinds of the `idx` column family.
 const IDX_MESSAGE_ID: u8 = 1;
-const IDX_CLIENT_NO: u8 = 2;
-const IDX_OWN: u8 = 4;
-const IDX_GONE: u8 = 5;
+const IDX_CLIENT_MSG_NO: u8 = 2;
+const IDX_SENDER_SEQ: u8 = 4;
+const IDX_TOMBSTONE: u8 = 5;
 const IDX_EDITED: u8 = 6;
 
 /// Length of the common prefix of all keys with one client number: bucket, kind, channel number, hash of sender and number. Unit: bytes.
-const IDX_CLIENT_NO_PREFIX_BYTES: usize = 19;
+const IDX_CLIENT_MSG_PREFIX_BYTES: usize = 19;
 /// Length of a key by client number: the prefix and the hash of the payload. Unit: bytes.
-pub const IDX_CLIENT_NO_BYTES: usize = IDX_CLIENT_NO_PREFIX_BYTES + 8;
+pub const IDX_CLIENT_MSG_NO_BYTES: usize = IDX_CLIENT_MSG_PREFIX_BYTES + 8;
 
 /// Key of a `sys` row: kind, group.
 pub fn sys(kind: SysKind, group: GroupId) -> [u8; 5] {
@@ -103,11 +103,11 @@ pub fn sys_decode(key: &[u8]) -> Option<(SysKind, GroupId)> {
     let mut key = Reader(key);
     let kind = SysKind::from_byte(key.u8()?)?;
     let group = GroupId(key.u32()?);
-    key.end((kind, group))
+    key.finish((kind, group))
 }
 
 /// Key of the format row.
-pub fn format() -> [u8; 5] {
+pub fn format_version() -> [u8; 5] {
     sys(SysKind::Format, GroupId(0))
 }
 
@@ -138,7 +138,7 @@ pub fn msg(bucket: Bucket, channel: ChannelNumber, seq: u64) -> [u8; 18] {
 pub fn msg_decode(key: &[u8]) -> Option<(Bucket, ChannelNumber, u64)> {
     let mut key = Reader(key);
     let fields = (key.bucket()?, ChannelNumber(key.u64()?), key.u64()?);
-    key.end(fields)
+    key.finish(fields)
 }
 
 /// Key of the index row message id → (channel number, sequence number). Only messages without a client number have one.
@@ -149,31 +149,31 @@ pub fn idx_message_id(bucket: Bucket, message_id: i64) -> [u8; 11] {
 }
 
 /// Key of the index row (sender, client message number, payload) → sequence number.
-pub fn idx_client_no(bucket: Bucket, channel: ChannelNumber, client: ClientNo) -> [u8; IDX_CLIENT_NO_BYTES] {
-    let mut key = [0; IDX_CLIENT_NO_BYTES];
-    Writer(&mut key).u16(bucket.index()).u8(IDX_CLIENT_NO).u64(channel.0).u64(client.number).u64(client.payload);
+pub fn idx_client_msg_no(bucket: Bucket, channel: ChannelNumber, hash: ClientMsgHash) -> [u8; IDX_CLIENT_MSG_NO_BYTES] {
+    let mut key = [0; IDX_CLIENT_MSG_NO_BYTES];
+    Writer(&mut key).u16(bucket.index()).u8(IDX_CLIENT_MSG_NO).u64(channel.0).u64(hash.msg_no_hash).u64(hash.payload_hash);
     key
 }
 
-/// Prefix of the keys of all messages with one client number. `number`: [`ClientNo::number`].
-pub fn idx_client_no_prefix(bucket: Bucket, channel: ChannelNumber, number: u64) -> [u8; IDX_CLIENT_NO_PREFIX_BYTES] {
-    let mut key = [0; IDX_CLIENT_NO_PREFIX_BYTES];
-    Writer(&mut key).u16(bucket.index()).u8(IDX_CLIENT_NO).u64(channel.0).u64(number);
+/// Prefix of the keys of all messages with one client number. `msg_no_hash`: [`ClientMsgHash::msg_no_hash`].
+pub fn idx_client_msg_no_prefix(bucket: Bucket, channel: ChannelNumber, msg_no_hash: u64) -> [u8; IDX_CLIENT_MSG_PREFIX_BYTES] {
+    let mut key = [0; IDX_CLIENT_MSG_PREFIX_BYTES];
+    Writer(&mut key).u16(bucket.index()).u8(IDX_CLIENT_MSG_NO).u64(channel.0).u64(msg_no_hash);
     key
 }
 
-/// Key of the index row with the newest sequence number of a sender, for senders that are not in the `chan` row. `sender`: [`hash_uid`].
-pub fn idx_own(bucket: Bucket, channel: ChannelNumber, sender: u64) -> [u8; 19] {
+/// Key of the index row with the newest sequence number of a sender, for senders that are not in the `chan` row. `sender_hash`: [`hash_uid`].
+pub fn idx_sender_seq(bucket: Bucket, channel: ChannelNumber, sender_hash: u64) -> [u8; 19] {
     let mut key = [0; 19];
-    Writer(&mut key).u16(bucket.index()).u8(IDX_OWN).u64(channel.0).u64(sender);
+    Writer(&mut key).u16(bucket.index()).u8(IDX_SENDER_SEQ).u64(channel.0).u64(sender_hash);
     key
 }
 
 /// Key of the index row for sequence numbers without a message. `seq`: the last sequence number that the row covers. The value shows whether the row
 /// also covers earlier numbers.
-pub fn idx_gone(bucket: Bucket, channel: ChannelNumber, seq: u64) -> [u8; 19] {
+pub fn idx_tombstone(bucket: Bucket, channel: ChannelNumber, seq: u64) -> [u8; 19] {
     let mut key = [0; 19];
-    Writer(&mut key).u16(bucket.index()).u8(IDX_GONE).u64(channel.0).u64(seq);
+    Writer(&mut key).u16(bucket.index()).u8(IDX_TOMBSTONE).u64(channel.0).u64(seq);
     key
 }
 
@@ -186,8 +186,8 @@ pub fn idx_edited(bucket: Bucket, channel: ChannelNumber, time_ms: i64) -> [u8; 
 }
 
 /// Prefixes of all index rows of a channel, except those by message id.
-pub fn idx_of_channel(bucket: Bucket, channel: ChannelNumber) -> [[u8; 11]; 4] {
-    [IDX_CLIENT_NO, IDX_OWN, IDX_GONE, IDX_EDITED].map(|kind| {
+pub fn idx_channel_prefixes(bucket: Bucket, channel: ChannelNumber) -> [[u8; 11]; 4] {
+    [IDX_CLIENT_MSG_NO, IDX_SENDER_SEQ, IDX_TOMBSTONE, IDX_EDITED].map(|kind| {
         let mut key = [0; 11];
         Writer(&mut key).u16(bucket.index()).u8(kind).u64(channel.0);
         key
@@ -196,22 +196,22 @@ pub fn idx_of_channel(bucket: Bucket, channel: ChannelNumber) -> [[u8; 11]; 4] {
 
 /// Message to which an index row belongs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct RowOf {
+pub(crate) struct MessageRef {
     pub(crate) bucket: Bucket,
     pub(crate) channel: ChannelNumber,
     pub(crate) seq: u64,
 }
 
 /// Finds the message to which an index row belongs. `None`: the row belongs to a sender rather than to a message, or cannot be decoded.
-pub(crate) fn row_of(key: &[u8], value: &[u8]) -> Option<RowOf> {
+pub(crate) fn indexed_message(key: &[u8], value: &[u8]) -> Option<MessageRef> {
     let mut value = Reader(value);
     let (bucket, channel, seq) = match idx_decode(key)? {
         IdxKey::MessageId { bucket, .. } => (bucket, ChannelNumber(value.u64()?), value.u64()?),
-        IdxKey::ClientNo { bucket, channel, .. } | IdxKey::Edited { bucket, channel, .. } => (bucket, channel, value.u64()?),
-        IdxKey::Gone { bucket, channel, seq } => (bucket, channel, seq),
-        IdxKey::Own { .. } => return None,
+        IdxKey::ClientMsgNo { bucket, channel, .. } | IdxKey::Edited { bucket, channel, .. } => (bucket, channel, value.u64()?),
+        IdxKey::Tombstone { bucket, channel, seq } => (bucket, channel, seq),
+        IdxKey::SenderSeq { .. } => return None,
     };
-    Some(RowOf { bucket, channel, seq })
+    Some(MessageRef { bucket, channel, seq })
 }
 
 /// Decoded `idx` key.
@@ -225,21 +225,21 @@ pub enum IdxKey {
         message_id: i64,
     },
     /// Index by sender, client message number and payload.
-    ClientNo {
+    ClientMsgNo {
         bucket: Bucket,
         channel: ChannelNumber,
         /// Hashes of these fields.
-        client: ClientNo,
+        hash: ClientMsgHash,
     },
     /// Newest sequence number of a sender.
-    Own {
+    SenderSeq {
         bucket: Bucket,
         channel: ChannelNumber,
         /// [`hash_uid`] of the uid.
-        sender: u64,
+        sender_hash: u64,
     },
     /// Sequence numbers without a message.
-    Gone {
+    Tombstone {
         bucket: Bucket,
         channel: ChannelNumber,
         /// Last of these sequence numbers.
@@ -260,16 +260,16 @@ pub fn idx_decode(key: &[u8]) -> Option<IdxKey> {
     let bucket = key.bucket()?;
     let fields = match key.u8()? {
         IDX_MESSAGE_ID => IdxKey::MessageId { bucket, message_id: key.u64()?.cast_signed() },
-        IDX_CLIENT_NO => {
+        IDX_CLIENT_MSG_NO => {
             let channel = ChannelNumber(key.u64()?);
-            IdxKey::ClientNo { bucket, channel, client: ClientNo { number: key.u64()?, payload: key.u64()? } }
+            IdxKey::ClientMsgNo { bucket, channel, hash: ClientMsgHash { msg_no_hash: key.u64()?, payload_hash: key.u64()? } }
         }
-        IDX_OWN => IdxKey::Own { bucket, channel: ChannelNumber(key.u64()?), sender: key.u64()? },
-        IDX_GONE => IdxKey::Gone { bucket, channel: ChannelNumber(key.u64()?), seq: key.u64()? },
+        IDX_SENDER_SEQ => IdxKey::SenderSeq { bucket, channel: ChannelNumber(key.u64()?), sender_hash: key.u64()? },
+        IDX_TOMBSTONE => IdxKey::Tombstone { bucket, channel: ChannelNumber(key.u64()?), seq: key.u64()? },
         IDX_EDITED => IdxKey::Edited { bucket, channel: ChannelNumber(key.u64()?), time_ms: key.u64()?.cast_signed() },
         _ => return None,
     };
-    key.end(fields)
+    key.finish(fields)
 }
 
 /// Key of a `jrnl` row: group, applied index.
@@ -283,16 +283,16 @@ pub fn jrnl(group: GroupId, index: u64) -> [u8; 12] {
 pub fn jrnl_decode(key: &[u8]) -> Option<(GroupId, u64)> {
     let mut key = Reader(key);
     let fields = (GroupId(key.u32()?), key.u64()?);
-    key.end(fields)
+    key.finish(fields)
 }
 
 /// Key of a `meta` row: bucket, table, primary key.
 #[must_use]
-pub fn meta(bucket: Bucket, table: u8, primary: &[u8]) -> Vec<u8> {
-    let mut key = Vec::with_capacity(3 + primary.len());
+pub fn meta(bucket: Bucket, table: u8, primary_key: &[u8]) -> Vec<u8> {
+    let mut key = Vec::with_capacity(3 + primary_key.len());
     key.extend_from_slice(&bucket.index().to_be_bytes());
     key.push(table);
-    key.extend_from_slice(primary);
+    key.extend_from_slice(primary_key);
     key
 }
 
@@ -313,17 +313,17 @@ pub fn log_decode(key: &[u8]) -> Option<(GroupId, u64)> {
 }
 
 /// Key of a raft meta row: group, tag.
-pub fn rmeta(group: GroupId, tag: u8) -> [u8; 5] {
+pub fn raft_meta(group: GroupId, tag: u8) -> [u8; 5] {
     let mut key = [0; 5];
     Writer(&mut key).u32(group.0).u8(tag);
     key
 }
 
 /// Decodes the key of a raft meta row.
-pub fn rmeta_decode(key: &[u8]) -> Option<(GroupId, u8)> {
+pub fn raft_meta_decode(key: &[u8]) -> Option<(GroupId, u8)> {
     let mut key = Reader(key);
     let fields = (GroupId(key.u32()?), key.u8()?);
-    key.end(fields)
+    key.finish(fields)
 }
 
 /// Smallest key after all keys with this prefix: the exclusive end of a prefix range. If all bytes are 0xff, there is no such key. Then the result
@@ -344,10 +344,10 @@ pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
 /// change. Collisions are possible, so callers must check the row.
 pub fn hash64(parts: &[&[u8]]) -> u64 {
     let mut hash = 0xcbf2_9ce4_8422_2325_u64;
-    let mut eat = |byte: u8| hash = (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
+    let mut absorb = |byte: u8| hash = (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
     for part in parts {
-        (part.len() as u64).to_be_bytes().into_iter().for_each(&mut eat);
-        part.iter().copied().for_each(&mut eat);
+        (part.len() as u64).to_be_bytes().into_iter().for_each(&mut absorb);
+        part.iter().copied().for_each(&mut absorb);
     }
     mix(hash)
 }
@@ -414,7 +414,7 @@ impl Reader<'_> {
         Bucket::from_index(self.u16()?)
     }
 
-    fn end<T>(self, fields: T) -> Option<T> {
+    fn finish<T>(self, fields: T) -> Option<T> {
         self.0.is_empty().then_some(fields)
     }
 }

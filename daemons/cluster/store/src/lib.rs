@@ -12,7 +12,7 @@
 //! - log items of one group reach the disk in the order in which they were queued, votes included;
 //! - a callback gets `Ok` only after the data are on disk;
 //! - each log batch is synced before the next is written, so a power failure can only leave the last one incomplete. Any other damage prevents the
-//!   database from opening ([`OpenError::Loss`]);
+//!   database from opening ([`OpenError::LogLoss`]);
 //! - after the first failed write or sync of the log nothing more is written, and the fatal handler ends the process.
 //!
 //! Absent on purpose: knowledge of raft (entries and votes are opaque bytes here), the format of rows (the state machines define it), retries of
@@ -20,31 +20,31 @@
 
 mod batch;
 mod cf;
+mod change_counters;
 mod datadb;
-mod engine;
 mod error;
 mod fault;
-mod garbage;
+mod index_gc;
 pub mod keys;
 pub mod limits;
-mod listed;
 mod log;
-mod memory;
+mod memory_log;
 mod options;
 mod raftdb;
 mod recovery;
+mod rocksdb_options;
 mod wal;
 mod writer;
 
 pub use batch::Batch;
 pub use cf::Cf;
-pub use datadb::{DataDb, DataStats, Direction, GroupRows, Staged, Step, can_link};
+pub use change_counters::ListKind;
+pub use datadb::{DataDb, DataStats, Direction, GroupRows, ScanStep, StagedSnapshot, can_hard_link};
 pub use error::{EngineError, OpenError, StoreError};
-pub use fault::{Faults, IoPoint, NoFaults};
+pub use fault::{FaultInjector, IoPoint, NoFaults};
 pub use keys::{ChannelNumber, GroupId};
-pub use listed::Listed;
-pub use log::{Durability, LogBackend, LogBounds, LogDone, LogItem, LogWrite, MetaTag};
-pub use memory::MemoryLog;
+pub use log::{Durability, LogBackend, LogBounds, LogCallback, LogItem, LogWrite, MetaTag};
+pub use memory_log::MemoryLog;
 pub use options::Options;
 pub use raftdb::{LogStats, RaftDb};
 pub use writer::{FatalHandler, LogWriter, SubmitError, WriterOptions, WriterStats, abort_process};

@@ -11,12 +11,12 @@ pub const WRITER_QUEUE_ITEMS_MAX: usize = 65_536;
 /// Maximum size of the items that wait for the log writer. Beyond it `try_submit` refuses, and `submit` waits. Unit: bytes.
 pub const WRITER_QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Longest time that a lazy log item, such as a committed id or a purge, stays unsynced when no other item needs a sync.
-pub const WRITER_LAZY_MAX: Duration = Duration::from_secs(5);
+pub const WRITER_LAZY_DELAY_MAX: Duration = Duration::from_secs(5);
 
 /// Minimum number of entries in one purge step: each step writes a range tombstone. Source: `docs/storage.md` §3.
 pub const PURGE_STEP_ENTRIES_MIN: u64 = 4_096;
 /// A log is also purged in smaller steps when it exceeds its share of this size. All groups have equal shares. Unit: bytes.
-pub const PURGE_STEPS_BYTES_MAX: u64 = 128 << 20;
+pub const UNPURGED_LOG_BYTES_MAX: u64 = 128 << 20;
 
 /// Size of a write buffer of `raftdb`. Purged entries are dropped there, before they reach a file. Unit: bytes. Source: `docs/storage.md` §4.
 pub const RAFT_WRITE_BUFFER_BYTES: usize = 128 << 20;
@@ -25,7 +25,7 @@ pub const RAFT_WRITE_BUFFERS: i32 = 3;
 /// Size of a write buffer of each column family in `datadb`. Unit: bytes.
 pub const DATA_WRITE_BUFFER_BYTES: usize = 64 << 20;
 /// Maximum size of one range read on a thread that must not block. Copying more would delay the messages that this thread handles. Unit: bytes.
-pub const IN_MEMORY_BYTES_MAX: usize = 256 << 10;
+pub const MEMORY_READ_BYTES_MAX: usize = 256 << 10;
 /// Number of write buffers of a column family in `datadb` at which writes stall.
 pub const DATA_WRITE_BUFFERS: i32 = 4;
 /// Total size of the write buffers of both databases above which RocksDB flushes early. Unit: bytes.
@@ -45,32 +45,32 @@ pub const OPENING_THREADS_MAX: i32 = 16;
 /// leaves the disk free for log syncs. Unit: bytes per second.
 pub const BACKGROUND_BYTES_PER_S: i64 = 256 << 20;
 /// Minimum and maximum number of threads for flushes and compactions.
-pub const BACKGROUND_JOBS: (i32, i32) = (2, 8);
+pub const BACKGROUND_JOBS_RANGE: (i32, i32) = (2, 8);
 /// Write rate below which a database counts as overloaded. At this rate, a batch of maximum size would block its caller for a second. Unit: bytes per
 /// second.
 pub const WRITE_BYTES_PER_S_MIN: u64 = 4 << 20;
 /// Size of the writes to `datadb` after which a flush is requested. Unit: bytes.
-pub const FLUSH_BYTES: u64 = 64 << 20;
+pub const FLUSH_THRESHOLD_BYTES: u64 = 64 << 20;
 /// Each removed range of messages counts as this many unflushed bytes. Every read of a message checks all range tombstones in memory, so a flush
 /// should happen before many accumulate. Unit: bytes.
-pub const RANGE_BYTES: u64 = FLUSH_BYTES / 2048;
-/// Size of one frame with rows of a copy. Unit: bytes.
-pub const COPY_FRAME_BYTES: usize = 256 << 10;
-/// Largest copy of a group that is installed as one batch. Larger ones use table files. Unit: bytes.
-pub const COPY_KEPT_BYTES_MAX: usize = 8 << 20;
-/// Size of one table file of a copy. Unit: bytes.
-pub const COPY_TABLE_BYTES: usize = 256 << 20;
-/// Time for which further copies are refused after a copy did not fit on the disk.
-pub const COPY_AGAIN_AFTER: Duration = Duration::from_secs(300);
-/// Number of table files of a copy that are installed together.
-pub const COPY_TABLES_AT_ONCE: usize = 4;
-/// The installation of a copy waits while a column family has more level-0 files than this. RocksDB slows down writes at 20 such files, and two
-/// copies may add files in parallel.
-pub const COPY_ROOM_FILES: u64 = 12;
-/// Longest time that a copy waits for the number of level-0 files to drop. Then it is installed anyway, because slow writes are better than no copy.
-pub const COPY_ROOM_WITHIN: Duration = Duration::from_secs(60);
-/// Interval at which a waiting copy checks the number of level-0 files.
-pub const COPY_ROOM_EVERY: Duration = Duration::from_millis(100);
+pub const RANGE_DELETE_COST_BYTES: u64 = FLUSH_THRESHOLD_BYTES / 2048;
+/// Size of one frame with rows of a snapshot. Unit: bytes.
+pub const SNAPSHOT_FRAME_BYTES: usize = 256 << 10;
+/// Largest snapshot of a group that is installed as one batch. Larger ones use table files. Unit: bytes.
+pub const SNAPSHOT_INLINE_BYTES_MAX: usize = 8 << 20;
+/// Size of one table file of a snapshot. Unit: bytes.
+pub const SNAPSHOT_TABLE_BYTES: usize = 256 << 20;
+/// Time for which further snapshots are refused after a snapshot did not fit on the disk.
+pub const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(300);
+/// Number of table files of a snapshot that are installed together.
+pub const INGEST_BATCH_TABLES: usize = 4;
+/// The installation of a snapshot waits while a column family has more level-0 files than this. RocksDB slows down writes at 20 such files, and two
+/// snapshots may add files in parallel.
+pub const INGEST_LEVEL0_FILES_MAX: u64 = 12;
+/// Longest time that a snapshot waits for the number of level-0 files to drop. Then it is installed anyway, because slow writes are better than no snapshot.
+pub const INGEST_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval at which a waiting snapshot checks the number of level-0 files.
+pub const INGEST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const _: () = assert!(WRITER_BATCH_BYTES_MAX <= WRITER_QUEUE_BYTES_MAX, "a full batch must fit the queue");
 const _: () = assert!(WRITER_BATCH_ITEMS_MAX <= WRITER_QUEUE_ITEMS_MAX, "a full batch must fit the queue");

@@ -15,8 +15,8 @@ pub enum MetaTag {
     Committed = 2,
     /// Last purged log id.
     Purged = 3,
-    /// Known defects of this node's copy of the group.
-    Mark = 4,
+    /// Known defects of this node's replica of the group.
+    Defects = 4,
     /// Only for group 0: a time later than the timestamp of every existing message id. After a downgrade, the earlier release creates new ids from
     /// this time on. Unit: ms since 1970.
     IdCeiling = 16,
@@ -26,7 +26,7 @@ pub enum MetaTag {
 
 impl MetaTag {
     /// All tags.
-    pub const ALL: [Self; 6] = [Self::Vote, Self::Committed, Self::Purged, Self::Mark, Self::IdCeiling, Self::IdLanes];
+    pub const ALL: [Self; 6] = [Self::Vote, Self::Committed, Self::Purged, Self::Defects, Self::IdCeiling, Self::IdLanes];
 }
 
 /// Change to the log of one group. The parts are applied in this order: `remove`, `entries`, `meta`.
@@ -40,7 +40,7 @@ pub struct LogWrite {
     /// Meta values to write. An empty value removes the row.
     pub meta: Vec<(MetaTag, Bytes)>,
     /// Whether the change must be synced before its callback runs. A lazy change is written with the next synced one, or after
-    /// [`crate::limits::WRITER_LAZY_MAX`].
+    /// [`crate::limits::WRITER_LAZY_DELAY_MAX`].
     pub durability: Durability,
 }
 
@@ -68,13 +68,13 @@ impl LogWrite {
 }
 
 /// Called on the writer thread with the outcome: after the change was written (and synced), or after the writer has stopped. Must not block.
-pub type LogDone = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
+pub type LogCallback = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 
 /// Change in the queue of the writer, with its callback.
 pub struct LogItem {
     pub write: LogWrite,
     /// Called with the outcome.
-    pub done: Option<LogDone>,
+    pub done: Option<LogCallback>,
 }
 
 impl std::fmt::Debug for LogItem {
@@ -117,5 +117,5 @@ pub trait LogBackend: Send + Sync + std::fmt::Debug + 'static {
     fn meta(&self, group: GroupId, tag: MetaTag) -> Result<Option<Bytes>, StoreError>;
 
     /// Approximate size of all entries from this index on. Called when a group opens. Unit: bytes.
-    fn bytes(&self, group: GroupId, from: u64) -> u64;
+    fn bytes_since(&self, group: GroupId, from: u64) -> u64;
 }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use rocksdb::{Cache, WriteBufferManager};
 
-use crate::fault::{Faults, NoFaults};
-use crate::limits::{BACKGROUND_BYTES_PER_S, BACKGROUND_JOBS, WRITE_BUFFERS_BYTES};
+use crate::fault::{FaultInjector, NoFaults};
+use crate::limits::{BACKGROUND_BYTES_PER_S, BACKGROUND_JOBS_RANGE, WRITE_BUFFERS_BYTES};
 
 /// Options of both databases of one node. Clones share the block cache and the budget of the write buffers.
 #[derive(Clone)]
@@ -14,15 +14,15 @@ pub struct Options {
     pub background_jobs: i32,
     /// Rate limit for flushes and compactions of `datadb`. Unit: bytes per second.
     pub background_bytes_per_s: i64,
-    /// Disk space that copies of groups leave free for `datadb`. Unit: bytes.
+    /// Disk space that snapshots of groups leave free for `datadb`. Unit: bytes.
     pub disk_reserve_bytes: u64,
-    /// Names the part of the raft log whose loss the operator accepts, with the `accept` value of [`crate::OpenError::Loss`]. Empty: no loss is
+    /// Names the part of the raft log whose loss the operator accepts, with the `accept` value of [`crate::OpenError::LogLoss`]. Empty: no loss is
     /// accepted.
     pub accepted_loss: String,
     /// Fault injection. [`NoFaults`] outside of tests.
-    pub faults: Arc<dyn Faults>,
+    pub faults: Arc<dyn FaultInjector>,
     pub(crate) cache: Cache,
-    pub(crate) buffers: WriteBufferManager,
+    pub(crate) write_buffers: WriteBufferManager,
 }
 
 impl Options {
@@ -35,20 +35,20 @@ impl Options {
             accepted_loss: String::new(),
             faults: Arc::new(NoFaults),
             cache: Cache::new_lru_cache(cache_bytes),
-            buffers: WriteBufferManager::new_write_buffer_manager(WRITE_BUFFERS_BYTES, false),
+            write_buffers: WriteBufferManager::new_write_buffer_manager(WRITE_BUFFERS_BYTES, false),
         }
     }
 
     /// Sets the memory for unflushed rows of both databases. Above this size RocksDB flushes early. Unit: bytes.
     #[must_use]
     pub fn with_write_buffers(mut self, bytes: usize) -> Self {
-        self.buffers = WriteBufferManager::new_write_buffer_manager(bytes, false);
+        self.write_buffers = WriteBufferManager::new_write_buffer_manager(bytes, false);
         self
     }
 
     /// Sets the fault injection.
     #[must_use]
-    pub fn with_faults(mut self, faults: Arc<dyn Faults>) -> Self {
+    pub fn with_faults(mut self, faults: Arc<dyn FaultInjector>) -> Self {
         self.faults = faults;
         self
     }
@@ -63,7 +63,7 @@ impl Default for Options {
 
 /// Half of the cores, so that the other half can serve requests.
 fn background_jobs(cores: usize) -> i32 {
-    i32::try_from(cores / 2).unwrap_or(i32::MAX).clamp(BACKGROUND_JOBS.0, BACKGROUND_JOBS.1)
+    i32::try_from(cores / 2).unwrap_or(i32::MAX).clamp(BACKGROUND_JOBS_RANGE.0, BACKGROUND_JOBS_RANGE.1)
 }
 
 impl std::fmt::Debug for Options {
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn more_cores_compact_more() {
+    fn background_jobs_scale_with_cores() {
         assert_eq!([1, 2, 4, 8, 16, 64].map(background_jobs), [2, 2, 2, 4, 8, 8]);
     }
 }

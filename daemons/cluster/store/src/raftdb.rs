@@ -6,13 +6,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rocksdb::{FlushOptions, ReadOptions, WriteBatch, WriteOptions};
 
-use crate::engine::{self, Db};
 use crate::error::{OpenError, StoreError};
-use crate::fault::{Faults, IoPoint};
+use crate::fault::{FaultInjector, IoPoint};
 use crate::keys::{self, GroupId};
 use crate::log::{Durability, LogBackend, LogBounds, LogWrite, MetaTag};
 use crate::options::Options;
 use crate::recovery;
+use crate::rocksdb_options::{self, Db};
 
 /// Sizes of the log database, for metrics. Estimates of RocksDB.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub struct LogStats {
 struct Inner {
     db: Db,
     path: PathBuf,
-    faults: Arc<dyn Faults>,
+    faults: Arc<dyn FaultInjector>,
 }
 
 /// Log database of a node. Cheap to clone. The files are closed with the last clone.
@@ -40,9 +40,9 @@ impl RaftDb {
     /// removed.
     ///
     /// # Errors
-    /// [`OpenError`]: folder, lock, corruption, or [`OpenError::Loss`].
+    /// [`OpenError`]: folder, lock, corruption, or [`OpenError::LogLoss`].
     pub fn open(path: &Path, options: &Options) -> Result<Self, OpenError> {
-        std::fs::create_dir_all(path).map_err(|source| OpenError::Folder { path: path.into(), source })?;
+        std::fs::create_dir_all(path).map_err(|source| OpenError::CreateFolder { path: path.into(), source })?;
         let db = recovery::open(path, options)?;
         Ok(Self { inner: Arc::new(Inner { db, path: path.into(), faults: Arc::clone(&options.faults) }) })
     }
@@ -53,13 +53,13 @@ impl RaftDb {
     }
 
     /// Creates the error for a log in folder `path` that is missing or ends too early. `what`: description of the problem.
-    pub fn missing(path: &Path, what: String) -> OpenError {
-        recovery::missing(path, what)
+    pub fn missing_log_error(path: &Path, what: String) -> OpenError {
+        recovery::missing_log_error(path, what)
     }
 
     /// Whether the operator has accepted the loss of a part of the log in folder `path`, now or at an earlier start.
-    pub fn loss_accepted(path: &Path, options: &Options) -> bool {
-        recovery::loss_accepted(path, options)
+    pub fn is_loss_accepted(path: &Path, options: &Options) -> bool {
+        recovery::is_loss_accepted(path, options)
     }
 
     /// Groups that have a vote, a purge position or a committed id, in ascending order. These are the groups with data on this node.
@@ -68,10 +68,10 @@ impl RaftDb {
     /// [`StoreError::Read`].
     pub fn groups(&self) -> Result<Vec<GroupId>, StoreError> {
         let mut groups = Vec::new();
-        let mut rows = self.inner.db.raw_iterator_cf(self.family(engine::RMETA));
+        let mut rows = self.inner.db.raw_iterator_cf(self.cf_handle(rocksdb_options::RAFT_META_CF));
         rows.seek_to_first();
         while let Some(key) = rows.key() {
-            let (group, _) = keys::rmeta_decode(key).ok_or(StoreError::Shape { what: "raft meta key" })?;
+            let (group, _) = keys::raft_meta_decode(key).ok_or(StoreError::Malformed { what: "raft meta key" })?;
             if groups.last() != Some(&group) {
                 groups.push(group);
             }
@@ -88,71 +88,72 @@ impl RaftDb {
     pub fn flush(&self) -> Result<(), StoreError> {
         let mut options = FlushOptions::default();
         options.set_wait(true);
-        let families = [self.family(engine::LOG), self.family(engine::RMETA)];
+        let families = [self.cf_handle(rocksdb_options::LOG_CF), self.cf_handle(rocksdb_options::RAFT_META_CF)];
         self.inner.db.flush_cfs_opt(&families, &options).map_err(|error| StoreError::Flush(error.into()))
     }
 
     pub fn stats(&self) -> LogStats {
-        let one = |family: &str, name: &str| self.inner.db.property_int_value_cf(self.family(family), name).ok().flatten().unwrap_or(0);
-        let sum = |name: &str| one(engine::LOG, name) + one(engine::RMETA, name);
+        let property =
+            |family: &str, name: &str| self.inner.db.property_int_value_cf(self.cf_handle(family), name).ok().flatten().unwrap_or(0);
+        let sum = |name: &str| property(rocksdb_options::LOG_CF, name) + property(rocksdb_options::RAFT_META_CF, name);
         LogStats { files_bytes: sum("rocksdb.live-sst-files-size"), memtables_bytes: sum("rocksdb.cur-size-all-mem-tables") }
     }
 
-    fn family(&self, name: &str) -> &rocksdb::ColumnFamily {
+    fn cf_handle(&self, name: &str) -> &rocksdb::ColumnFamily {
         self.inner.db.cf_handle(name).expect("open creates both families")
     }
 
-    fn fault(&self, point: IoPoint, wrap: fn(crate::EngineError) -> StoreError) -> Result<(), StoreError> {
+    fn check_fault(&self, point: IoPoint, wrap: fn(crate::EngineError) -> StoreError) -> Result<(), StoreError> {
         self.inner.faults.check(point).map_err(|error| wrap(error.into()))
     }
 
     fn range_options(group: GroupId, from: u64, to: u64) -> ReadOptions {
-        let mut read = ReadOptions::default();
-        read.set_iterate_lower_bound(keys::log(group, from));
-        read.set_iterate_upper_bound(keys::log(group, to));
-        read
+        let mut options = ReadOptions::default();
+        options.set_iterate_lower_bound(keys::log(group, from));
+        options.set_iterate_upper_bound(keys::log(group, to));
+        options
     }
 }
 
 impl LogBackend for RaftDb {
     fn write(&self, writes: &[&LogWrite], durability: Durability) -> Result<(), StoreError> {
-        self.fault(IoPoint::LogWrite, StoreError::Write)?;
+        self.check_fault(IoPoint::LogWrite, StoreError::Write)?;
         let bytes: usize = writes.iter().map(|write| write.bytes()).sum();
         let mut batch = WriteBatch::with_capacity_bytes(bytes + 16 * writes.len());
-        let log = self.family(engine::LOG);
-        let rmeta = self.family(engine::RMETA);
+        let log_cf = self.cf_handle(rocksdb_options::LOG_CF);
+        let meta_cf = self.cf_handle(rocksdb_options::RAFT_META_CF);
         for write in writes {
             if let Some(range) = &write.remove {
-                batch.delete_range_cf(log, keys::log(write.group, range.start), keys::log(write.group, range.end));
+                batch.delete_range_cf(log_cf, keys::log(write.group, range.start), keys::log(write.group, range.end));
             }
             for (index, value) in &write.entries {
-                batch.put_cf(log, keys::log(write.group, *index), value);
+                batch.put_cf(log_cf, keys::log(write.group, *index), value);
             }
             for (tag, value) in &write.meta {
-                let key = keys::rmeta(write.group, *tag as u8);
-                if value.is_empty() { batch.delete_cf(rmeta, key) } else { batch.put_cf(rmeta, key, value) }
+                let key = keys::raft_meta(write.group, *tag as u8);
+                if value.is_empty() { batch.delete_cf(meta_cf, key) } else { batch.put_cf(meta_cf, key, value) }
             }
         }
         let mut options = WriteOptions::default();
         options.set_sync(durability == Durability::Synced);
         self.inner.db.write_opt(batch, &options).map_err(|error| StoreError::Write(error.into()))?;
         match durability {
-            Durability::Synced => self.fault(IoPoint::LogSync, StoreError::Sync),
+            Durability::Synced => self.check_fault(IoPoint::LogSync, StoreError::Sync),
             Durability::Lazy => Ok(()),
         }
     }
 
     fn entries(&self, group: GroupId, from: u64, to: u64, bytes_max: usize) -> Result<Vec<(u64, Bytes)>, StoreError> {
-        self.fault(IoPoint::Read, StoreError::Read)?;
+        self.check_fault(IoPoint::Read, StoreError::Read)?;
         let mut entries = Vec::new();
         if from >= to {
             return Ok(entries);
         }
-        let mut rows = self.inner.db.raw_iterator_cf_opt(self.family(engine::LOG), Self::range_options(group, from, to));
+        let mut rows = self.inner.db.raw_iterator_cf_opt(self.cf_handle(rocksdb_options::LOG_CF), Self::range_options(group, from, to));
         rows.seek_to_first();
         let mut bytes = 0;
         while let Some((key, value)) = rows.item() {
-            let (_, index) = keys::log_decode(key).ok_or(StoreError::Shape { what: "raft log key" })?;
+            let (_, index) = keys::log_decode(key).ok_or(StoreError::Malformed { what: "raft log key" })?;
             bytes += value.len();
             if bytes > bytes_max && !entries.is_empty() {
                 return Ok(entries);
@@ -165,9 +166,9 @@ impl LogBackend for RaftDb {
     }
 
     fn bounds(&self, group: GroupId, from: u64) -> Result<Option<LogBounds>, StoreError> {
-        self.fault(IoPoint::Read, StoreError::Read)?;
-        let read = Self::range_options(group, from, u64::MAX);
-        let mut rows = self.inner.db.raw_iterator_cf_opt(self.family(engine::LOG), read);
+        self.check_fault(IoPoint::Read, StoreError::Read)?;
+        let options = Self::range_options(group, from, u64::MAX);
+        let mut rows = self.inner.db.raw_iterator_cf_opt(self.cf_handle(rocksdb_options::LOG_CF), options);
         rows.seek_to_first();
         let first = rows.key().and_then(keys::log_decode).map(|(_, index)| index);
         let last = first.and_then(|_| {
@@ -179,16 +180,20 @@ impl LogBackend for RaftDb {
     }
 
     fn meta(&self, group: GroupId, tag: MetaTag) -> Result<Option<Bytes>, StoreError> {
-        self.fault(IoPoint::Read, StoreError::Read)?;
-        let row = self.inner.db.get_pinned_cf(self.family(engine::RMETA), keys::rmeta(group, tag as u8));
+        self.check_fault(IoPoint::Read, StoreError::Read)?;
+        let row = self.inner.db.get_pinned_cf(self.cf_handle(rocksdb_options::RAFT_META_CF), keys::raft_meta(group, tag as u8));
         let row = row.map_err(|error| StoreError::Read(error.into()))?;
         Ok(row.map(|row| Bytes::copy_from_slice(&row)))
     }
 
     /// The estimate covers only table files. It is complete right after the database is opened, because all entries are in files then.
-    fn bytes(&self, group: GroupId, from: u64) -> u64 {
+    fn bytes_since(&self, group: GroupId, from: u64) -> u64 {
         let (from, to) = (keys::log(group, from), keys::log(group, u64::MAX));
-        self.inner.db.get_approximate_sizes_cf(self.family(engine::LOG), &[rocksdb::Range::new(&from, &to)]).into_iter().sum()
+        self.inner
+            .db
+            .get_approximate_sizes_cf(self.cf_handle(rocksdb_options::LOG_CF), &[rocksdb::Range::new(&from, &to)])
+            .into_iter()
+            .sum()
     }
 }
 

@@ -10,15 +10,15 @@ use std::path::{Path, PathBuf};
 
 use rocksdb::{DBRecoveryMode, ErrorKind};
 
-use crate::engine::{self, Db};
 use crate::error::OpenError;
 use crate::options::Options;
-use crate::wal::{self, Fault, LogPlace, Look};
+use crate::rocksdb_options::{self, Db};
+use crate::wal::{self, CheckDepth, WalFault, WalPosition};
 
 /// Value that accepts the loss of the whole log. Other values of [`Options::accepted_loss`] name a position in the log.
-const EVERYTHING: &str = "everything";
+const ACCEPT_ALL_LOSS: &str = "everything";
 /// File name extension of log files that were set aside after an accepted loss. RocksDB ignores unknown names.
-const GIVEN_UP: &str = "lost";
+const DISCARDED_EXTENSION: &str = "lost";
 
 /// Whether the folder `path` has a log. An open database always has a log file.
 pub(crate) fn has_log(path: &Path) -> bool {
@@ -26,71 +26,71 @@ pub(crate) fn has_log(path: &Path) -> bool {
 }
 
 /// Creates the error for a log that is missing completely, or ends early at an unknown position.
-pub(crate) fn missing(path: &Path, what: String) -> OpenError {
-    OpenError::Loss { folder: path.into(), what, accept: EVERYTHING.into() }
+pub(crate) fn missing_log_error(path: &Path, what: String) -> OpenError {
+    OpenError::LogLoss { folder: path.into(), what, accept_token: ACCEPT_ALL_LOSS.into() }
 }
 
 /// Whether the operator has accepted a loss in this folder, now or at an earlier start.
-pub(crate) fn loss_accepted(path: &Path, options: &Options) -> bool {
+pub(crate) fn is_loss_accepted(path: &Path, options: &Options) -> bool {
     let accepted = options.accepted_loss.as_str();
     let file = accepted.split_once(':').map_or(accepted, |(file, _)| file);
-    accepted == EVERYTHING || (!file.is_empty() && given_up(&path.join(file)).exists())
+    accepted == ACCEPT_ALL_LOSS || (!file.is_empty() && discarded_path(&path.join(file)).exists())
 }
 
 /// Changes that were made to the files before opening them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Mended {
-    Nothing,
+enum Repair {
+    NotNeeded,
     /// An incomplete record at the end was removed.
-    Cut,
+    Truncated,
     /// The operator has accepted a loss, so the files do not match the manifest any more.
-    GivenUp,
+    Discarded,
 }
 
 pub(crate) fn open(path: &Path, options: &Options) -> Result<Db, OpenError> {
-    let mended = if options.accepted_loss == EVERYTHING { Mended::GivenUp } else { mend(path, options, Look::Frames)? };
-    match open_strict(path, options, mended) {
-        Err(error) if error.kind() == ErrorKind::Corruption => match mend(path, options, Look::Sums)? {
-            Mended::Nothing => without_missing(path, options, &error),
-            mended => open_strict(path, options, mended).map_err(|error| refused(path, error)),
+    let repair = if options.accepted_loss == ACCEPT_ALL_LOSS { Repair::Discarded } else { repair_wal(path, options, CheckDepth::Framing)? };
+    match open_strict(path, options, repair) {
+        Err(error) if error.kind() == ErrorKind::Corruption => match repair_wal(path, options, CheckDepth::Checksums)? {
+            Repair::NotNeeded => open_after_missing_wal(path, options, &error),
+            repair => open_strict(path, options, repair).map_err(|error| engine_error(path, error)),
         },
-        other => other.map_err(|error| refused(path, error)),
+        other => other.map_err(|error| engine_error(path, error)),
     }
 }
 
-fn refused(path: &Path, error: rocksdb::Error) -> OpenError {
+fn engine_error(path: &Path, error: rocksdb::Error) -> OpenError {
     OpenError::Engine { path: path.into(), source: error.into() }
 }
 
-fn open_strict(path: &Path, options: &Options, mended: Mended) -> Result<Db, rocksdb::Error> {
-    let mut db = engine::raft_options(options, path);
+fn open_strict(path: &Path, options: &Options, repair: Repair) -> Result<Db, rocksdb::Error> {
+    let mut db = rocksdb_options::raft_options(options, path);
     db.set_wal_recovery_mode(DBRecoveryMode::AbsoluteConsistency);
-    db.set_track_and_verify_wals_in_manifest(mended != Mended::GivenUp);
-    Db::open_cf_descriptors(&db, path, engine::raft_families())
+    db.set_track_and_verify_wals_in_manifest(repair != Repair::Discarded);
+    Db::open_cf_descriptors(&db, path, rocksdb_options::raft_families())
 }
 
 /// Removes an incomplete record at the end, and the parts whose loss the operator has accepted. Any other damage is an error.
-fn mend(path: &Path, options: &Options, mut look: Look) -> Result<Mended, OpenError> {
-    let io = |error: io::Error| OpenError::Engine { path: path.into(), source: error.into() };
-    let mut mended = Mended::Nothing;
+fn repair_wal(path: &Path, options: &Options, mut depth: CheckDepth) -> Result<Repair, OpenError> {
+    let io_error = |error: io::Error| OpenError::Engine { path: path.into(), source: error.into() };
+    let mut repair = Repair::NotNeeded;
     loop {
         let files = match wal::files(path) {
             Ok(files) => files,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(mended),
-            Err(error) => return Err(io(error)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(repair),
+            Err(error) => return Err(io_error(error)),
         };
-        match wal::look(&files, look).map_err(io)?.fault {
-            None => return Ok(mended),
+        match wal::check(&files, depth).map_err(io_error)?.fault {
+            None => return Ok(repair),
             // A problem found by the quick check is confirmed by the thorough one.
-            Some(_) if look == Look::Frames => look = Look::Sums,
-            Some(Fault::Torn { place, bytes }) => {
-                tracing::warn!(folder = %path.display(), %place, bytes, "raft log ends in a torn record, as after a power cut: cut off, it was not acknowledged");
-                cut(&path.join(&place.file), place.offset).map_err(io)?;
-                mended = Mended::Cut;
+            Some(_) if depth == CheckDepth::Framing => depth = CheckDepth::Checksums,
+            Some(WalFault::Torn { position, bytes }) => {
+                tracing::warn!(folder = %path.display(), %position, bytes, "raft log ends in a torn record, as after a power cut: cut off, it was not acknowledged");
+                truncate(&path.join(&position.file), position.offset).map_err(io_error)?;
+                repair = Repair::Truncated;
             }
-            Some(Fault::Damaged { place, what }) => {
-                accept(path, options, place, format!("a record that was synced is damaged: {what}"))?;
-                mended = Mended::GivenUp;
+            Some(WalFault::Damaged { position, what }) => {
+                discard_if_accepted(path, options, position, format!("a record that was synced is damaged: {what}"))?;
+                repair = Repair::Discarded;
             }
         }
     }
@@ -98,60 +98,60 @@ fn mend(path: &Path, options: &Options, mut look: Look) -> Result<Mended, OpenEr
 
 /// Handles a database that RocksDB calls corrupt although every log record is valid: a closed log file is missing or too short, or the problem is not
 /// in the log.
-fn without_missing(path: &Path, options: &Options, error: &rocksdb::Error) -> Result<Db, OpenError> {
-    let io = |error: io::Error| OpenError::Engine { path: path.into(), source: error.into() };
+fn open_after_missing_wal(path: &Path, options: &Options, error: &rocksdb::Error) -> Result<Db, OpenError> {
+    let io_error = |error: io::Error| OpenError::Engine { path: path.into(), source: error.into() };
     // Only the error text shows that a log file is the problem. If RocksDB changes the text, the database is still refused, but the loss cannot be
     // accepted.
     if !error.as_ref().contains("WAL") {
-        return Err(refused(path, error.clone()));
+        return Err(engine_error(path, error.clone()));
     }
-    let files = wal::files(path).map_err(io)?;
+    let files = wal::files(path).map_err(io_error)?;
     let Some(first) = files.first().and_then(|file| file.file_name()) else {
-        return Err(missing(path, format!("its files are missing ({})", error.as_ref())));
+        return Err(missing_log_error(path, format!("its files are missing ({})", error.as_ref())));
     };
-    let first = LogPlace { file: first.to_string_lossy().into_owned(), offset: 0 };
-    let place = wal::look(&files, Look::Sums).map_err(io)?.gap.unwrap_or(first);
-    accept(path, options, place, format!("what was stored before this place is missing ({})", error.as_ref()))?;
-    open_strict(path, options, Mended::GivenUp).map_err(|error| refused(path, error))
+    let first = WalPosition { file: first.to_string_lossy().into_owned(), offset: 0 };
+    let position = wal::check(&files, CheckDepth::Checksums).map_err(io_error)?.gap.unwrap_or(first);
+    discard_if_accepted(path, options, position, format!("what was stored before this place is missing ({})", error.as_ref()))?;
+    open_strict(path, options, Repair::Discarded).map_err(|error| engine_error(path, error))
 }
 
-/// Discards the log from `place` on, if the operator has accepted a loss at exactly this position.
-fn accept(path: &Path, options: &Options, place: LogPlace, what: String) -> Result<(), OpenError> {
-    if options.accepted_loss != place.to_string() {
-        let accept = place.to_string();
-        return Err(OpenError::Loss { folder: path.into(), what: format!("{what}, at {place}"), accept });
+/// Discards the log from `position` on, if the operator has accepted a loss at exactly this position.
+fn discard_if_accepted(path: &Path, options: &Options, position: WalPosition, what: String) -> Result<(), OpenError> {
+    if options.accepted_loss != position.to_string() {
+        let accept_token = position.to_string();
+        return Err(OpenError::LogLoss { folder: path.into(), what: format!("{what}, at {position}"), accept_token });
     }
-    tracing::error!(folder = %path.display(), %place, "raft log is given up from here on, as storage.acceptLogLoss says; the files are kept as *.{GIVEN_UP}");
-    give_up(path, &place).map_err(|error| OpenError::Engine { path: path.into(), source: error.into() })
+    tracing::error!(folder = %path.display(), %position, "raft log is given up from here on, as storage.acceptLogLoss says; the files are kept as *.{DISCARDED_EXTENSION}");
+    discard_from(path, &position).map_err(|error| OpenError::Engine { path: path.into(), source: error.into() })
 }
 
-/// Shortens a file to `at` bytes, and syncs it.
-fn cut(file: &Path, at: u64) -> io::Result<()> {
+/// Shortens a file to `len` bytes, and syncs it.
+fn truncate(file: &Path, len: u64) -> io::Result<()> {
     let file = File::options().write(true).open(file)?;
-    file.set_len(at)?;
+    file.set_len(len)?;
     file.sync_all()
 }
 
-/// Renames the log files from `place` on. The newest file is renamed first, so that the next start still finds the damage if this is interrupted.
-fn give_up(folder: &Path, place: &LogPlace) -> io::Result<()> {
-    let damaged = folder.join(&place.file);
+/// Renames the log files from `position` on. The newest file is renamed first, so that the next start still finds the damage if this is interrupted.
+fn discard_from(folder: &Path, position: &WalPosition) -> io::Result<()> {
+    let damaged = folder.join(&position.file);
     let files = wal::files(folder)?;
     for file in files.iter().rev().take_while(|file| **file != damaged) {
-        fs::rename(file, given_up(file))?;
+        fs::rename(file, discarded_path(file))?;
     }
-    let kept = given_up(&damaged);
-    fs::rename(&damaged, &kept)?;
-    let mut whole = io::Read::take(File::open(&kept)?, place.offset);
-    let mut start = File::create(&damaged)?;
-    io::copy(&mut whole, &mut start)?;
-    start.sync_all()?;
+    let set_aside = discarded_path(&damaged);
+    fs::rename(&damaged, &set_aside)?;
+    let mut valid_prefix = io::Read::take(File::open(&set_aside)?, position.offset);
+    let mut replacement = File::create(&damaged)?;
+    io::copy(&mut valid_prefix, &mut replacement)?;
+    replacement.sync_all()?;
     File::open(folder)?.sync_all()
 }
 
-fn given_up(file: &Path) -> PathBuf {
+fn discarded_path(file: &Path) -> PathBuf {
     let mut name = file.as_os_str().to_owned();
     name.push(".");
-    name.push(GIVEN_UP);
+    name.push(DISCARDED_EXTENSION);
     name.into()
 }
 

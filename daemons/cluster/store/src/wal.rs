@@ -20,23 +20,23 @@ const HEADER_BYTES: usize = 7;
 /// Size of the header of every batch: sequence number and count. Unit: bytes.
 const BATCH_HEADER_BYTES: usize = 12;
 /// Size of one read. A log of 128 MiB takes about 5 ms at start, and took 20 ms with reads of 4 KiB. Unit: bytes.
-const STEP_BYTES: usize = 64 << 10;
+const READ_CHUNK_BYTES: usize = 64 << 10;
 
 /// Kinds of fragments. RocksDB has more, for options that `raftdb` does not use.
-const FULL: u8 = 1;
-const FIRST: u8 = 2;
-const MIDDLE: u8 = 3;
-const LAST: u8 = 4;
+const KIND_FULL: u8 = 1;
+const KIND_FIRST: u8 = 2;
+const KIND_MIDDLE: u8 = 3;
+const KIND_LAST: u8 = 4;
 
 /// Position in the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct LogPlace {
+pub(crate) struct WalPosition {
     pub(crate) file: String,
     /// Position in the file. Unit: bytes.
     pub(crate) offset: u64,
 }
 
-impl std::fmt::Display for LogPlace {
+impl std::fmt::Display for WalPosition {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}:{}", self.file, self.offset)
     }
@@ -44,40 +44,40 @@ impl std::fmt::Display for LogPlace {
 
 /// Thoroughness of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Look {
+pub(crate) enum CheckDepth {
     /// Checks only the chain of fragments. This is fast, and finds everything that RocksDB would silently skip.
-    Frames,
+    Framing,
     /// Also checks all checksums and the sequence numbers.
-    Sums,
+    Checksums,
 }
 
 /// Problem of a log.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Fault {
+pub(crate) enum WalFault {
     /// The last record is incomplete, as after a power failure. It was never acknowledged.
     Torn {
         /// Start of the record.
-        place: LogPlace,
+        position: WalPosition,
         /// Size of the remaining part. Unit: bytes.
         bytes: u64,
     },
     /// A synced record cannot be read.
     Damaged {
         /// Start of the record.
-        place: LogPlace,
+        position: WalPosition,
         /// Description of the damage.
         what: String,
     },
 }
 
-/// Result of [`look`].
+/// Result of [`check`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Report {
     /// First problem that was found.
-    pub(crate) fault: Option<Fault>,
-    /// First position before which sequence numbers are missing. Only with [`Look::Sums`]. Such a gap may be harmless: RocksDB may have been deleting
+    pub(crate) fault: Option<WalFault>,
+    /// First position before which sequence numbers are missing. Only with [`CheckDepth::Checksums`]. Such a gap may be harmless: RocksDB may have been deleting
     /// log files that it did not need any more.
-    pub(crate) gap: Option<LogPlace>,
+    pub(crate) gap: Option<WalPosition>,
 }
 
 /// Files of the log, the oldest first.
@@ -101,38 +101,38 @@ pub(crate) fn files(folder: &Path) -> io::Result<Vec<PathBuf>> {
 ///
 /// # Errors
 /// A file cannot be opened. Read errors inside a file are reported as damage.
-pub(crate) fn look(files: &[PathBuf], look: Look) -> io::Result<Report> {
+pub(crate) fn check(files: &[PathBuf], depth: CheckDepth) -> io::Result<Report> {
     let mut report = Report::default();
     let mut next_sequence = None;
-    for (at, path) in files.iter().enumerate() {
-        let mut log = Log::open(path, look)?;
-        let Err((start, broken)) = log.walk(&mut next_sequence, &mut report.gap) else { continue };
-        let place = log.place(start);
-        let what = match broken {
-            Broken::Unreadable(error) => format!("it cannot be read ({error})"),
-            Broken::Record(what) => match log.record_behind(start) {
-                Some(behind) => format!("{what}, and another record follows at byte {behind}"),
-                None => match newer(files.get(at + 1..).unwrap_or_default())? {
+    for (index, path) in files.iter().enumerate() {
+        let mut wal = WalFile::open(path, depth)?;
+        let Err((start, cause)) = wal.scan(&mut next_sequence, &mut report.gap) else { continue };
+        let position = wal.position(start);
+        let what = match cause {
+            ScanError::Unreadable(error) => format!("it cannot be read ({error})"),
+            ScanError::Malformed(what) => match wal.find_record_after(start) {
+                Some(next_offset) => format!("{what}, and another record follows at byte {next_offset}"),
+                None => match first_with_record(files.get(index + 1..).unwrap_or_default())? {
                     Some(newer) => format!("{what}, and {newer} follows"),
                     None => {
-                        report.fault = Some(Fault::Torn { place, bytes: log.len - start });
+                        report.fault = Some(WalFault::Torn { position, bytes: wal.len - start });
                         return Ok(report);
                     }
                 },
             },
         };
-        report.fault = Some(Fault::Damaged { place, what });
+        report.fault = Some(WalFault::Damaged { position, what });
         return Ok(report);
     }
     Ok(report)
 }
 
 /// Name of the first of these files that contains a record.
-fn newer(files: &[PathBuf]) -> io::Result<Option<String>> {
+fn first_with_record(files: &[PathBuf]) -> io::Result<Option<String>> {
     for path in files {
-        let mut log = Log::open(path, Look::Sums)?;
-        if log.record_from(0).is_some() {
-            return Ok(Some(log.name));
+        let mut wal = WalFile::open(path, CheckDepth::Checksums)?;
+        if wal.find_record_from(0).is_some() {
+            return Ok(Some(wal.name));
         }
     }
     Ok(None)
@@ -140,14 +140,14 @@ fn newer(files: &[PathBuf]) -> io::Result<Option<String>> {
 
 /// Reason why a check stopped before the end of the file.
 #[derive(Debug)]
-enum Broken {
+enum ScanError {
     /// The device returns an error.
     Unreadable(io::Error),
     /// The data do not have the format of RocksDB.
-    Record(&'static str),
+    Malformed(&'static str),
 }
 
-impl From<io::Error> for Broken {
+impl From<io::Error> for ScanError {
     fn from(error: io::Error) -> Self {
         Self::Unreadable(error)
     }
@@ -157,172 +157,175 @@ impl From<io::Error> for Broken {
 #[derive(Debug, Clone, Copy)]
 struct Fragment {
     kind: u8,
-    payload: u64,
+    payload_offset: u64,
     len: usize,
 }
 
 impl Fragment {
     fn end(self) -> u64 {
-        self.payload + self.len as u64
+        self.payload_offset + self.len as u64
     }
 }
 
 /// Log file that is read through a buffer.
 #[derive(Debug)]
-struct Log {
+struct WalFile {
     name: String,
     file: File,
     len: u64,
-    look: Look,
+    depth: CheckDepth,
     window: Vec<u8>,
     /// Position of the buffer in the file.
-    from: u64,
+    window_offset: u64,
 }
 
-impl Log {
-    fn open(path: &Path, look: Look) -> io::Result<Self> {
+impl WalFile {
+    fn open(path: &Path, depth: CheckDepth) -> io::Result<Self> {
         let file = File::open(path)?;
         let len = file.metadata()?.len();
         let name = path.file_name().map_or_else(String::new, |name| name.to_string_lossy().into_owned());
-        Ok(Self { name, file, len, look, window: Vec::new(), from: 0 })
+        Ok(Self { name, file, len, depth, window: Vec::new(), window_offset: 0 })
     }
 
-    fn place(&self, offset: u64) -> LogPlace {
-        LogPlace { file: self.name.clone(), offset }
+    fn position(&self, offset: u64) -> WalPosition {
+        WalPosition { file: self.name.clone(), offset }
     }
 
-    /// Reads `len` bytes at `at`, or fewer at the end of the file.
-    fn bytes(&mut self, at: u64, len: usize) -> io::Result<&[u8]> {
-        let inside = |window: &[u8], from: u64| at >= from && at + len as u64 <= from + window.len() as u64;
-        if !inside(&self.window, self.from) {
-            let wanted = usize::try_from(self.len.saturating_sub(at)).unwrap_or(usize::MAX).min(len.max(STEP_BYTES));
+    /// Reads `len` bytes at `offset`, or fewer at the end of the file.
+    fn read_at(&mut self, offset: u64, len: usize) -> io::Result<&[u8]> {
+        let is_buffered =
+            |window: &[u8], window_offset: u64| offset >= window_offset && offset + len as u64 <= window_offset + window.len() as u64;
+        if !is_buffered(&self.window, self.window_offset) {
+            let read_len = usize::try_from(self.len.saturating_sub(offset)).unwrap_or(usize::MAX).min(len.max(READ_CHUNK_BYTES));
             let mut window = std::mem::take(&mut self.window);
-            window.resize(wanted, 0);
-            self.file.read_exact_at(&mut window, at)?;
-            (self.window, self.from) = (window, at);
+            window.resize(read_len, 0);
+            self.file.read_exact_at(&mut window, offset)?;
+            (self.window, self.window_offset) = (window, offset);
         }
-        let skip = usize::try_from(at - self.from).unwrap_or(usize::MAX);
+        let skip = usize::try_from(offset - self.window_offset).unwrap_or(usize::MAX);
         let rest = self.window.get(skip..).unwrap_or_default();
         Ok(rest.get(..len).unwrap_or(rest))
     }
 
-    /// Decodes the fragment at `at`.
-    fn fragment(&mut self, at: u64) -> Result<Fragment, Broken> {
-        let &[_, _, _, _, low, high, kind] = self.bytes(at, HEADER_BYTES)? else {
-            return Err(Broken::Record("the file ends within a record"));
+    /// Decodes the fragment at `offset`.
+    fn fragment(&mut self, offset: u64) -> Result<Fragment, ScanError> {
+        let &[_, _, _, _, low, high, kind] = self.read_at(offset, HEADER_BYTES)? else {
+            return Err(ScanError::Malformed("the file ends within a record"));
         };
         let len = usize::from(u16::from_le_bytes([low, high]));
-        let fragment = Fragment { kind, payload: at + HEADER_BYTES as u64, len };
+        let fragment = Fragment { kind, payload_offset: offset + HEADER_BYTES as u64, len };
         match kind {
-            0 if len == 0 => Err(Broken::Record("zeros stand in place of a record")),
-            FULL..=LAST if fragment.end() <= block_end(at) => match fragment.end() <= self.len {
+            0 if len == 0 => Err(ScanError::Malformed("zeros stand in place of a record")),
+            KIND_FULL..=KIND_LAST if fragment.end() <= block_end(offset) => match fragment.end() <= self.len {
                 true => Ok(fragment),
-                false => Err(Broken::Record("the file ends within a record")),
+                false => Err(ScanError::Malformed("the file ends within a record")),
             },
-            _ => Err(Broken::Record("no record begins here")),
+            _ => Err(ScanError::Malformed("no record begins here")),
         }
     }
 
-    fn sum_fits(&mut self, fragment: Fragment) -> io::Result<bool> {
-        let bytes = self.bytes(fragment.payload - HEADER_BYTES as u64, HEADER_BYTES + fragment.len)?;
-        let Some((&[a, b, c, d, _, _], summed)) = bytes.split_first_chunk::<6>() else { return Ok(false) };
+    fn checksum_matches(&mut self, fragment: Fragment) -> io::Result<bool> {
+        let bytes = self.read_at(fragment.payload_offset - HEADER_BYTES as u64, HEADER_BYTES + fragment.len)?;
+        let Some((&[a, b, c, d, _, _], checked_bytes)) = bytes.split_first_chunk::<6>() else { return Ok(false) };
         // Source of the mask: RocksDB `util/crc32c.h`.
-        let masked = crc32c::crc32c(summed).rotate_right(15).wrapping_add(0xa282_ead8);
+        let masked = crc32c::crc32c(checked_bytes).rotate_right(15).wrapping_add(0xa282_ead8);
         Ok(masked == u32::from_le_bytes([a, b, c, d]))
     }
 
     /// Checks all records. `Err`: start of the first incomplete or broken one, and the reason.
-    fn walk(&mut self, next_sequence: &mut Option<u64>, gap: &mut Option<LogPlace>) -> Result<(), (u64, Broken)> {
-        let mut at = 0;
+    fn scan(&mut self, next_sequence: &mut Option<u64>, gap: &mut Option<WalPosition>) -> Result<(), (u64, ScanError)> {
+        let mut offset = 0;
         let mut start = 0;
-        let mut within = false;
+        let mut in_record = false;
         // Sequence number and count may be spread over two fragments.
-        let mut head = Vec::with_capacity(BATCH_HEADER_BYTES);
-        while at < self.len {
-            if block_end(at) - at < HEADER_BYTES as u64 {
-                at = block_end(at);
+        let mut header = Vec::with_capacity(BATCH_HEADER_BYTES);
+        while offset < self.len {
+            if block_end(offset) - offset < HEADER_BYTES as u64 {
+                offset = block_end(offset);
                 continue;
             }
-            if !within {
-                start = at;
+            if !in_record {
+                start = offset;
             }
-            let fragment = self.fragment(at).map_err(|broken| (start, broken))?;
-            if within != matches!(fragment.kind, MIDDLE | LAST) {
-                return Err((start, Broken::Record("a part of the record is missing")));
+            let fragment = self.fragment(offset).map_err(|cause| (start, cause))?;
+            if in_record != matches!(fragment.kind, KIND_MIDDLE | KIND_LAST) {
+                return Err((start, ScanError::Malformed("a part of the record is missing")));
             }
-            if self.look == Look::Sums {
-                if !self.sum_fits(fragment).map_err(|error| (start, error.into()))? {
-                    return Err((start, Broken::Record("the checksum does not fit")));
+            if self.depth == CheckDepth::Checksums {
+                if !self.checksum_matches(fragment).map_err(|error| (start, error.into()))? {
+                    return Err((start, ScanError::Malformed("the checksum does not fit")));
                 }
-                let lacks = BATCH_HEADER_BYTES - head.len();
-                head.extend_from_slice(self.bytes(fragment.payload, fragment.len.min(lacks)).map_err(|error| (start, error.into()))?);
+                let missing_bytes = BATCH_HEADER_BYTES - header.len();
+                header.extend_from_slice(
+                    self.read_at(fragment.payload_offset, fragment.len.min(missing_bytes)).map_err(|error| (start, error.into()))?,
+                );
             }
-            within = matches!(fragment.kind, FIRST | MIDDLE);
-            at = fragment.end();
-            if !within && self.look == Look::Sums {
-                self.sequence(start, &head, next_sequence, gap);
-                head.clear();
+            in_record = matches!(fragment.kind, KIND_FIRST | KIND_MIDDLE);
+            offset = fragment.end();
+            if !in_record && self.depth == CheckDepth::Checksums {
+                self.check_sequence(start, &header, next_sequence, gap);
+                header.clear();
             }
         }
-        if within { Err((start, Broken::Record("the file ends within a record"))) } else { Ok(()) }
+        if in_record { Err((start, ScanError::Malformed("the file ends within a record"))) } else { Ok(()) }
     }
 
     /// Checks that a batch continues the sequence numbers of the one before.
-    fn sequence(&self, start: u64, head: &[u8], next: &mut Option<u64>, gap: &mut Option<LogPlace>) {
-        let Some((first, count)) = batch_header(head) else { return };
+    fn check_sequence(&self, start: u64, header: &[u8], next: &mut Option<u64>, gap: &mut Option<WalPosition>) {
+        let Some((first, count)) = batch_header(header) else { return };
         if next.is_some_and(|next| first > next) && gap.is_none() {
-            *gap = Some(self.place(start));
+            *gap = Some(self.position(start));
         }
         *next = Some(first + u64::from(count));
     }
 
     /// First valid record after the broken one at `start`. Remaining parts of the broken record do not count.
-    fn record_behind(&mut self, start: u64) -> Option<u64> {
-        let behind = self.fragment(start).map_or(start + 1, Fragment::end);
-        self.record_from(behind)
+    fn find_record_after(&mut self, start: u64) -> Option<u64> {
+        let next_offset = self.fragment(start).map_or(start + 1, Fragment::end);
+        self.find_record_from(next_offset)
     }
 
-    /// First valid record that begins at `at` or later.
-    fn record_from(&mut self, mut at: u64) -> Option<u64> {
-        while at < self.len {
-            let end = block_end(at);
+    /// First valid record that begins at `offset` or later.
+    fn find_record_from(&mut self, mut offset: u64) -> Option<u64> {
+        while offset < self.len {
+            let end = block_end(offset);
             // A plausible header gives the start of the next fragment, even if the payload is damaged.
-            while at < end.min(self.len)
-                && let Ok(fragment) = self.fragment(at)
+            while offset < end.min(self.len)
+                && let Ok(fragment) = self.fragment(offset)
             {
                 if self.begins_record(fragment) {
-                    return Some(at);
+                    return Some(offset);
                 }
-                at = fragment.end();
+                offset = fragment.end();
             }
             // Otherwise the next record may begin anywhere in this block.
-            while at < end.min(self.len) {
-                if self.fragment(at).is_ok_and(|fragment| self.begins_record(fragment)) {
-                    return Some(at);
+            while offset < end.min(self.len) {
+                if self.fragment(offset).is_ok_and(|fragment| self.begins_record(fragment)) {
+                    return Some(offset);
                 }
-                at += 1;
+                offset += 1;
             }
-            at = end;
+            offset = end;
         }
         None
     }
 
     fn begins_record(&mut self, fragment: Fragment) -> bool {
         // Sequence numbers of RocksDB have at most 56 bits. This check avoids most checksum calculations for random matches.
-        let plausible = |head: &[u8]| batch_header(head).is_none_or(|(sequence, _)| sequence >> 56 == 0);
-        matches!(fragment.kind, FULL | FIRST)
-            && self.bytes(fragment.payload, fragment.len.min(BATCH_HEADER_BYTES)).is_ok_and(plausible)
-            && self.sum_fits(fragment).unwrap_or(false)
+        let plausible = |header: &[u8]| batch_header(header).is_none_or(|(sequence, _)| sequence >> 56 == 0);
+        matches!(fragment.kind, KIND_FULL | KIND_FIRST)
+            && self.read_at(fragment.payload_offset, fragment.len.min(BATCH_HEADER_BYTES)).is_ok_and(plausible)
+            && self.checksum_matches(fragment).unwrap_or(false)
     }
 }
 
-fn block_end(at: u64) -> u64 {
-    (at / BLOCK_BYTES + 1) * BLOCK_BYTES
+fn block_end(offset: u64) -> u64 {
+    (offset / BLOCK_BYTES + 1) * BLOCK_BYTES
 }
 
 /// Sequence number of the first change in a batch, and the number of changes.
-fn batch_header(head: &[u8]) -> Option<(u64, u32)> {
-    let (sequence, rest) = head.split_first_chunk::<8>()?;
+fn batch_header(header: &[u8]) -> Option<(u64, u32)> {
+    let (sequence, rest) = header.split_first_chunk::<8>()?;
     let count = rest.first_chunk::<4>()?;
     Some((u64::from_le_bytes(*sequence), u32::from_le_bytes(*count)))
 }

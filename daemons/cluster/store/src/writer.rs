@@ -2,7 +2,7 @@
 //!
 //! The thread takes all queued items, up to the limits of a batch, writes and syncs them together, and then runs the callbacks. Synced items do not
 //! wait for a timer: new items accumulate while the current batch is synced. Lazy items are written with the next synced one, or after at most
-//! [`WRITER_LAZY_MAX`] with a sync of their own. So all batches on disk except the last one are complete. A broken batch that is followed by another
+//! [`WRITER_LAZY_DELAY_MAX`] with a sync of their own. So all batches on disk except the last one are complete. A broken batch that is followed by another
 //! one means damage, not a power failure (`wal.rs`).
 //!
 //! The queue is limited by number and size of the items. When it is full, [`LogWriter::try_submit`] refuses and [`LogWriter::submit`] waits. Both
@@ -25,7 +25,9 @@ use thread_priority::{
 };
 
 use crate::error::StoreError;
-use crate::limits::{WRITER_BATCH_BYTES_MAX, WRITER_BATCH_ITEMS_MAX, WRITER_LAZY_MAX, WRITER_QUEUE_BYTES_MAX, WRITER_QUEUE_ITEMS_MAX};
+use crate::limits::{
+    WRITER_BATCH_BYTES_MAX, WRITER_BATCH_ITEMS_MAX, WRITER_LAZY_DELAY_MAX, WRITER_QUEUE_BYTES_MAX, WRITER_QUEUE_ITEMS_MAX,
+};
 use crate::log::{Durability, LogBackend, LogItem, LogWrite};
 
 /// Called once on the writer thread, with the first failed write or sync. In production it ends the process.
@@ -42,9 +44,9 @@ pub struct WriterOptions {
     /// Maximum size of the waiting items. Unit: bytes.
     pub queue_bytes_max: usize,
     /// Longest time that a lazy item waits for a synced one.
-    pub lazy_max: Duration,
+    pub lazy_delay_max: Duration,
     /// Called with the first failed write or sync.
-    pub fatal: FatalHandler,
+    pub on_fatal: FatalHandler,
 }
 
 impl Default for WriterOptions {
@@ -55,8 +57,8 @@ impl Default for WriterOptions {
             batch_bytes_max: WRITER_BATCH_BYTES_MAX,
             queue_items_max: WRITER_QUEUE_ITEMS_MAX,
             queue_bytes_max: WRITER_QUEUE_BYTES_MAX,
-            lazy_max: WRITER_LAZY_MAX,
-            fatal: Box::new(abort_process),
+            lazy_delay_max: WRITER_LAZY_DELAY_MAX,
+            on_fatal: Box::new(abort_process),
         }
     }
 }
@@ -105,7 +107,7 @@ pub struct WriterStats {
     /// Size of the waiting items. Unit: bytes.
     pub queue_bytes: u64,
     /// Duration of the current write so far. Zero: nothing is being written.
-    pub writing: Duration,
+    pub current_write_time: Duration,
     /// Whether the thread has real-time priority.
     pub realtime: bool,
 }
@@ -120,7 +122,7 @@ struct Counters {
     refused: AtomicU64,
     realtime: AtomicU64,
     /// Start of the current write, relative to [`Shared::started`]. 0: nothing is being written. Unit: µs.
-    write_began: AtomicU64,
+    write_start_micros: AtomicU64,
 }
 
 #[derive(Default)]
@@ -128,11 +130,11 @@ struct Queue {
     items: VecDeque<(LogItem, usize)>,
     bytes: usize,
     /// Number of items that need a sync.
-    synced: usize,
+    sync_items: usize,
     /// Time at which the oldest lazy item must be written.
-    lazy_due: Option<Instant>,
+    lazy_deadline: Option<Instant>,
     /// Callers of `submit` that wait because the queue is full.
-    waiting: Vec<Waker>,
+    waiters: Vec<Waker>,
     closing: bool,
     failed: bool,
 }
@@ -140,31 +142,31 @@ struct Queue {
 struct Shared {
     queue: Mutex<Queue>,
     /// Signals that the thread has work.
-    work: Condvar,
+    has_work: Condvar,
     counters: Counters,
     started: Instant,
     items_max: usize,
     bytes_max: usize,
-    lazy_max: Duration,
+    lazy_delay_max: Duration,
 }
 
 /// Handle of the group-commit thread. Clones share it. The thread stops with [`LogWriter::stop`], or when the last clone is dropped.
 #[derive(Clone)]
 pub struct LogWriter {
     shared: Arc<Shared>,
-    owner: Arc<Owner>,
+    thread_guard: Arc<ThreadGuard>,
 }
 
 /// Stops the thread when the last handle is dropped.
-struct Owner {
+struct ThreadGuard {
     shared: Arc<Shared>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
-impl Owner {
+impl ThreadGuard {
     fn stop(&self) {
         self.shared.queue.lock().closing = true;
-        self.shared.work.notify_one();
+        self.shared.has_work.notify_one();
         let thread = self.thread.lock().take();
         if let Some(thread) = thread
             && thread.thread().id() != std::thread::current().id()
@@ -175,7 +177,7 @@ impl Owner {
     }
 }
 
-impl Drop for Owner {
+impl Drop for ThreadGuard {
     fn drop(&mut self) {
         self.stop();
     }
@@ -189,23 +191,23 @@ impl LogWriter {
     pub fn start(backend: Arc<dyn LogBackend>, options: WriterOptions) -> std::io::Result<Self> {
         let shared = Arc::new(Shared {
             queue: Mutex::new(Queue::default()),
-            work: Condvar::new(),
+            has_work: Condvar::new(),
             counters: Counters::default(),
             started: Instant::now(),
             items_max: options.queue_items_max,
             bytes_max: options.queue_bytes_max,
-            lazy_max: options.lazy_max,
+            lazy_delay_max: options.lazy_delay_max,
         });
         let worker = Worker {
             shared: Arc::clone(&shared),
             backend,
             items_max: options.batch_items_max,
             bytes_max: options.batch_bytes_max,
-            fatal: Some(options.fatal),
+            on_fatal: Some(options.on_fatal),
         };
         let thread = std::thread::Builder::new().name("wk-log-writer".into()).spawn(move || worker.run())?;
-        let owner = Owner { shared: Arc::clone(&shared), thread: Mutex::new(Some(thread)) };
-        Ok(Self { shared, owner: Arc::new(owner) })
+        let thread_guard = ThreadGuard { shared: Arc::clone(&shared), thread: Mutex::new(Some(thread)) };
+        Ok(Self { shared, thread_guard: Arc::new(thread_guard) })
     }
 
     /// Queues an item, or returns it if the queue is full.
@@ -231,11 +233,11 @@ impl LogWriter {
                 return Poll::Ready(Err(SubmitError::Stopped));
             };
             match self.shared.push(next, Some(context.waker())) {
-                Err(SubmitError::Full(back)) => {
-                    item = Some(*back);
+                Err(SubmitError::Full(rejected)) => {
+                    item = Some(*rejected);
                     Poll::Pending
                 }
-                done => Poll::Ready(done),
+                result => Poll::Ready(result),
             }
         })
         .await
@@ -243,7 +245,7 @@ impl LogWriter {
 
     /// Writes all queued items, and ends the thread. Later items are refused. Blocks until the last sync has ended.
     pub fn stop(&self) {
-        self.owner.stop();
+        self.thread_guard.stop();
     }
 
     #[must_use]
@@ -254,7 +256,7 @@ impl LogWriter {
         };
         let counters = &self.shared.counters;
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let write_began = Some(get(&counters.write_began)).filter(|began| *began > 0);
+        let write_start_micros = Some(get(&counters.write_start_micros)).filter(|start_micros| *start_micros > 0);
         WriterStats {
             syncs: get(&counters.syncs),
             items: get(&counters.items),
@@ -264,7 +266,8 @@ impl LogWriter {
             refused: get(&counters.refused),
             queue_items,
             queue_bytes,
-            writing: write_began.map_or(Duration::ZERO, |began| self.shared.started.elapsed().saturating_sub(Duration::from_micros(began))),
+            current_write_time: write_start_micros
+                .map_or(Duration::ZERO, |start_micros| self.shared.started.elapsed().saturating_sub(Duration::from_micros(start_micros))),
             realtime: get(&counters.realtime) != 0,
         }
     }
@@ -286,17 +289,17 @@ impl Shared {
         let full = queue.items.len() >= self.items_max || queue.bytes + bytes > self.bytes_max;
         if full && !queue.items.is_empty() {
             if let Some(waker) = waker {
-                queue.waiting.push(waker.clone());
+                queue.waiters.push(waker.clone());
             }
             return Err(SubmitError::Full(Box::new(item)));
         }
         let notify = match item.write.durability {
             Durability::Synced => {
-                queue.synced += 1;
-                queue.synced == 1
+                queue.sync_items += 1;
+                queue.sync_items == 1
             }
-            Durability::Lazy if queue.lazy_due.is_none() => {
-                queue.lazy_due = Some(Instant::now() + self.lazy_max);
+            Durability::Lazy if queue.lazy_deadline.is_none() => {
+                queue.lazy_deadline = Some(Instant::now() + self.lazy_delay_max);
                 true
             }
             Durability::Lazy => false,
@@ -307,7 +310,7 @@ impl Shared {
         let notify = notify || queue.items.len() >= self.items_max || queue.bytes >= self.bytes_max;
         drop(queue);
         if notify {
-            self.work.notify_one();
+            self.has_work.notify_one();
         }
         Ok(())
     }
@@ -318,13 +321,13 @@ struct Worker {
     backend: Arc<dyn LogBackend>,
     items_max: usize,
     bytes_max: usize,
-    fatal: Option<FatalHandler>,
+    on_fatal: Option<FatalHandler>,
 }
 
 impl Worker {
     fn run(mut self) {
         self.shared.counters.realtime.store(u64::from(raise_priority()), Ordering::Relaxed);
-        while let Some(items) = self.take() {
+        while let Some(items) = self.next_batch() {
             if let Err((error, items)) = self.write(items) {
                 self.fail(&error, items);
                 return;
@@ -333,22 +336,22 @@ impl Worker {
     }
 
     /// Waits for work, and returns the next batch. `None`: the writer should end.
-    fn take(&self) -> Option<Vec<LogItem>> {
+    fn next_batch(&self) -> Option<Vec<LogItem>> {
         let mut queue = self.shared.queue.lock();
         loop {
             let full = queue.items.len() >= self.shared.items_max || queue.bytes >= self.shared.bytes_max;
-            let due = queue.lazy_due.is_some_and(|due| due <= Instant::now());
-            if queue.synced > 0 || (full || due || queue.closing || !queue.waiting.is_empty()) && !queue.items.is_empty() {
+            let due = queue.lazy_deadline.is_some_and(|due| due <= Instant::now());
+            if queue.sync_items > 0 || (full || due || queue.closing || !queue.waiters.is_empty()) && !queue.items.is_empty() {
                 break;
             }
             if queue.closing {
                 return None;
             }
-            match queue.lazy_due {
+            match queue.lazy_deadline {
                 Some(due) => {
-                    self.shared.work.wait_until(&mut queue, due);
+                    self.shared.has_work.wait_until(&mut queue, due);
                 }
-                None => self.shared.work.wait(&mut queue),
+                None => self.shared.has_work.wait(&mut queue),
             }
         }
         let mut items = Vec::with_capacity(queue.items.len().min(self.items_max));
@@ -361,16 +364,16 @@ impl Worker {
             bytes += size;
             queue.bytes -= size;
             if item.write.durability == Durability::Synced {
-                queue.synced -= 1;
+                queue.sync_items -= 1;
             }
             items.push(item);
         }
         if queue.items.is_empty() {
-            queue.lazy_due = None;
+            queue.lazy_deadline = None;
         }
-        let waiting = std::mem::take(&mut queue.waiting);
+        let waiters = std::mem::take(&mut queue.waiters);
         drop(queue);
-        waiting.into_iter().for_each(Waker::wake);
+        waiters.into_iter().for_each(Waker::wake);
         Some(items)
     }
 
@@ -380,9 +383,9 @@ impl Worker {
         let bytes: usize = writes.iter().map(|write| write.bytes()).sum();
         let (start, counters) = (Instant::now(), &self.shared.counters);
         let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-        counters.write_began.store(micros(start.duration_since(self.shared.started)).max(1), Ordering::Relaxed);
+        counters.write_start_micros.store(micros(start.duration_since(self.shared.started)).max(1), Ordering::Relaxed);
         let written = self.backend.write(&writes, Durability::Synced);
-        counters.write_began.store(0, Ordering::Relaxed);
+        counters.write_start_micros.store(0, Ordering::Relaxed);
         if let Err(error) = written {
             return Err((error, items));
         }
@@ -400,17 +403,17 @@ impl Worker {
 
     /// Refuses all further items, and calls the fatal handler. Callbacks run only if the handler returns, as it does in tests.
     fn fail(&mut self, error: &StoreError, failed: Vec<LogItem>) {
-        let (queued, waiting) = {
+        let (queued, waiters) = {
             let mut queue = self.shared.queue.lock();
             queue.failed = true;
             queue.bytes = 0;
-            queue.synced = 0;
-            (std::mem::take(&mut queue.items), std::mem::take(&mut queue.waiting))
+            queue.sync_items = 0;
+            (std::mem::take(&mut queue.items), std::mem::take(&mut queue.waiters))
         };
-        if let Some(fatal) = self.fatal.take() {
-            fatal(error);
+        if let Some(on_fatal) = self.on_fatal.take() {
+            on_fatal(error);
         }
-        waiting.into_iter().for_each(Waker::wake);
+        waiters.into_iter().for_each(Waker::wake);
         let queued = queued.into_iter().map(|(item, _)| item);
         for done in failed.into_iter().chain(queued).filter_map(|item| item.done) {
             done(Err(StoreError::Stopped));

@@ -15,21 +15,21 @@ use wk_proto::cluster::v1::data_client::DataClient;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
 use wk_rpc::clock::unix_ms;
-use wk_types::{ChannelType, IdLease, IdMaker};
+use wk_types::{ChannelType, IdGenerator, IdLease};
 
 /// Timeout for any step, long enough for a very busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Number of the last client that got a lane for message ids.
-static CLIENTS: AtomicU64 = AtomicU64::new(1000);
+static NEXT_CLIENT_ID: AtomicU64 = AtomicU64::new(1000);
 
 pub(crate) struct Client {
     requests: mpsc::Sender<pb::Request>,
     replies: Streaming<pb::Reply>,
-    next: u64,
-    early: HashMap<u64, pb::Reply>,
-    number: u64,
-    ids: IdMaker,
+    last_request_id: u64,
+    buffered_replies: HashMap<u64, pb::Reply>,
+    client_id: u64,
+    ids: IdGenerator,
 }
 
 impl Client {
@@ -39,38 +39,38 @@ impl Client {
             let (requests, stream) = mpsc::channel(4096);
             let mut client = DataClient::new(channel).max_decoding_message_size(16 << 20).max_encoding_message_size(16 << 20);
             let replies = client.open(ReceiverStream::new(stream)).await.expect("a stream").into_inner();
-            let number = CLIENTS.fetch_add(1, Ordering::Relaxed);
-            Self { requests, replies, next: 0, early: HashMap::new(), number, ids: IdMaker::default() }
+            let client_id = NEXT_CLIENT_ID.fetch_add(1, Ordering::Relaxed);
+            Self { requests, replies, last_request_id: 0, buffered_replies: HashMap::new(), client_id, ids: IdGenerator::default() }
         };
-        tokio::time::timeout(PATIENCE, open).await.expect("the daemon answers")
+        tokio::time::timeout(TIMEOUT, open).await.expect("the daemon answers")
     }
 
     pub(crate) async fn send(&mut self, op: Op) -> u64 {
-        self.next += 1;
+        self.last_request_id += 1;
         // The error is ignored: if the daemon was killed, the caller notices it in `reply`.
-        let _gone = self.requests.send(pb::Request { id: self.next, op: Some(op) }).await;
-        self.next
+        let _ignored = self.requests.send(pb::Request { id: self.last_request_id, op: Some(op) }).await;
+        self.last_request_id
     }
 
     /// The next reply, or nothing when the stream has ended.
-    pub(crate) async fn reply(&mut self) -> Option<pb::Reply> {
-        tokio::time::timeout(PATIENCE, self.replies.message()).await.expect("a reply comes in time").ok().flatten()
+    pub(crate) async fn next_reply(&mut self) -> Option<pb::Reply> {
+        tokio::time::timeout(TIMEOUT, self.replies.message()).await.expect("a reply comes in time").ok().flatten()
     }
 
     pub(crate) async fn call(&mut self, op: Op) -> Result<ReplyResult, pb::Error> {
         let id = self.send(op).await;
-        self.answer(id).await
+        self.wait_for_response(id).await
     }
 
-    /// The answer to one of the requests that were sent.
-    pub(crate) async fn answer(&mut self, id: u64) -> Result<ReplyResult, pb::Error> {
+    /// The response to one of the requests that were sent.
+    pub(crate) async fn wait_for_response(&mut self, id: u64) -> Result<ReplyResult, pb::Error> {
         loop {
-            let reply = match self.early.remove(&id) {
+            let reply = match self.buffered_replies.remove(&id) {
                 Some(reply) => reply,
-                None => self.reply().await.expect("the stream is open"),
+                None => self.next_reply().await.expect("the stream is open"),
             };
             if reply.id != id {
-                self.early.insert(reply.id, reply);
+                self.buffered_replies.insert(reply.id, reply);
                 continue;
             }
             return match reply.error {
@@ -81,14 +81,14 @@ impl Client {
     }
 
     /// Makes a call that has a time limit in the daemon, such as a search. Retries if it fails because the machine is busy.
-    pub(crate) async fn call_patiently(&mut self, op: Op) -> ReplyResult {
-        let began = Instant::now();
+    pub(crate) async fn call_with_retry(&mut self, op: Op) -> ReplyResult {
+        let started = Instant::now();
         loop {
             match self.call(op.clone()).await {
                 Ok(result) => return result,
                 Err(error) => {
-                    let busy = matches!(error.code(), pb::Code::TooLarge | pb::Code::Overloaded);
-                    assert!(busy && began.elapsed() < PATIENCE, "{error:?}");
+                    let is_busy = matches!(error.code(), pb::Code::TooLarge | pb::Code::Overloaded);
+                    assert!(is_busy && started.elapsed() < TIMEOUT, "{error:?}");
                 }
             }
         }
@@ -108,8 +108,8 @@ impl Client {
         }
     }
 
-    pub(crate) async fn lookup(&mut self, of: pb::query::Of) -> pb::Answer {
-        let request = pb::LookupRequest { queries: vec![pb::Query { of: Some(of) }] };
+    pub(crate) async fn lookup(&mut self, query: pb::query::Of) -> pb::Answer {
+        let request = pb::LookupRequest { queries: vec![pb::Query { of: Some(query) }] };
         match self.call(Op::Lookup(request)).await {
             Ok(ReplyResult::Lookup(reply)) => reply.answers.into_iter().next().expect("one answer"),
             other => unreachable!("not a lookup reply: {other:?}"),
@@ -130,7 +130,7 @@ impl Client {
         }
     }
 
-    pub(crate) async fn cursors(&mut self) -> pb::LoadCursorsReply {
+    pub(crate) async fn load_cursors(&mut self) -> pb::LoadCursorsReply {
         match self.call(Op::LoadCursors(pb::LoadCursorsRequest { consumer: "dispatch".into() })).await {
             Ok(ReplyResult::LoadCursors(reply)) => reply,
             other => unreachable!("not cursors: {other:?}"),
@@ -138,38 +138,38 @@ impl Client {
     }
 
     /// Creates message ids, as a gateway does.
-    pub(crate) async fn alloc(&mut self, count: usize) -> Vec<i64> {
-        let request = pb::AllocIdsRequest { owner: self.number, last: self.ids.last(), ..Default::default() };
+    pub(crate) async fn alloc_ids(&mut self, count: usize) -> Vec<i64> {
+        let request = pb::AllocIdsRequest { owner: self.client_id, last: self.ids.last(), ..Default::default() };
         let Ok(ReplyResult::AllocIds(reply)) = self.call(Op::AllocIds(request)).await else { unreachable!("no answer") };
         let pb::IdLease { first, end } = reply.lease.expect("a lease");
         self.ids.renew(IdLease { first, end });
-        (0..count).map(|_| self.ids.make(unix_ms()).expect("there is room")).collect()
+        (0..count).map(|_| self.ids.generate(unix_ms()).expect("there is room")).collect()
     }
 }
 
 /// A message for tests.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Text {
+pub(crate) struct TestMessage {
     pub(crate) id: i64,
-    pub(crate) from: String,
-    pub(crate) no: String,
+    pub(crate) from_uid: String,
+    pub(crate) client_msg_no: String,
     pub(crate) payload: Vec<u8>,
 }
 
-impl Text {
-    pub(crate) fn new(id: i64, from: &str, no: &str, payload: &[u8]) -> Self {
-        Self { id, from: from.into(), no: no.into(), payload: payload.into() }
+impl TestMessage {
+    pub(crate) fn new(id: i64, from_uid: &str, client_msg_no: &str, payload: &[u8]) -> Self {
+        Self { id, from_uid: from_uid.into(), client_msg_no: client_msg_no.into(), payload: payload.into() }
     }
 
-    pub(crate) fn message(&self) -> Message<'_> {
+    pub(crate) fn as_record(&self) -> Message<'_> {
         Message {
             message_id: self.id,
             flags: 2,
             setting: 0,
             expire: 0,
             client_seq: 1,
-            from_uid: &self.from,
-            client_msg_no: &self.no,
+            from_uid: &self.from_uid,
+            client_msg_no: &self.client_msg_no,
             topic: "",
             stream_no: "",
             payload: &self.payload,
@@ -177,24 +177,24 @@ impl Text {
     }
 
     pub(crate) fn encode(&self) -> Bytes {
-        encode_message(&self.message())
+        encode_message(&self.as_record())
     }
 }
 
 /// Frames of several channels, all of type 2.
-pub(crate) fn frames(channels: &[(&str, Vec<Text>)]) -> Bytes {
+pub(crate) fn encode_batches(channels: &[(&str, Vec<TestMessage>)]) -> Bytes {
     let mut out = BytesMut::new();
     for (channel, messages) in channels {
-        let messages: Vec<Bytes> = messages.iter().map(Text::encode).collect();
+        let messages: Vec<Bytes> = messages.iter().map(TestMessage::encode).collect();
         ChannelBatch::encode(&mut out, channel, ChannelType::GROUP, messages.iter().map(|bytes| &bytes[..]));
     }
     out.freeze()
 }
 
-pub(crate) fn append(channels: &[(&str, Vec<Text>)]) -> pb::AppendRequest {
-    pb::AppendRequest { channels: u32::try_from(channels.len()).expect("few"), batches: frames(channels), owner: None }
+pub(crate) fn append_request(channels: &[(&str, Vec<TestMessage>)]) -> pb::AppendRequest {
+    pb::AppendRequest { channels: u32::try_from(channels.len()).expect("few"), batches: encode_batches(channels), owner: None }
 }
 
-pub(crate) fn group(id: &str) -> pb::ChannelRef {
+pub(crate) fn group_channel(id: &str) -> pb::ChannelRef {
     pb::ChannelRef { id: id.into(), r#type: 2 }
 }

@@ -7,13 +7,13 @@ use bytes::{BufMut, Bytes};
 use tokio::sync::watch;
 use wk_cluster::channel::ChannelMachine;
 use wk_cluster::channel::command::{ChannelResult, SENDERS_VERSION, begin_append};
-use wk_cluster::channel::rows::ChanRow;
+use wk_cluster::channel::rows::ChannelRow;
 use wk_cluster::config::Config;
-use wk_cluster::ids::Newest;
+use wk_cluster::ids::NewestId;
 use wk_cluster::metrics::ApplyMetrics;
-use wk_cluster::node::GroupPlace;
-use wk_cluster::retention::plan::Look;
-use wk_cluster::retention::{Limits, Settings};
+use wk_cluster::node::GroupPlacement;
+use wk_cluster::retention::plan::Planner;
+use wk_cluster::retention::{Limits, RetentionSettings};
 use wk_link::codec::Reader;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
@@ -24,17 +24,17 @@ use wk_store::{Batch, Cf, DataDb, Durability, GroupId, LogBackend, LogWrite, Met
 use wk_types::message_ids::{first_id, time_ms};
 use wk_types::{Bucket, NodeId};
 
-use crate::client::{Client, Text, append, frames};
-use crate::node::{Node, config};
+use crate::client::{Client, TestMessage, append_request, encode_batches};
+use crate::node::{Node, node_config};
 
 const DAY_MS: i64 = 86_400_000;
 /// 2026-12-21.
 const NOW_MS: i64 = 1_797_811_200_000;
 
 #[tokio::test]
-async fn a_start_waits_for_no_clock() {
+async fn startup_does_not_wait_for_a_future_id_ceiling() {
     let folder = tempfile::tempdir().unwrap();
-    let config = config(folder.path(), 4);
+    let config = node_config(folder.path(), 4);
     Node::open_with(folder.path(), &config).await.unwrap().close().await;
     // Write the id ceiling that an earlier release leaves if its clock was a year ahead.
     let ceiling_ms = unix_ms() + 365 * DAY_MS;
@@ -42,110 +42,117 @@ async fn a_start_waits_for_no_clock() {
     write.meta.push((MetaTag::IdCeiling, Bytes::copy_from_slice(&ceiling_ms.to_be_bytes())));
     RaftDb::open(&config.raft_folder, &Options::default()).unwrap().write(&[&write], Durability::Synced).unwrap();
 
-    let start = async {
+    let startup = async {
         let node = Node::open_with(folder.path(), &config).await.unwrap();
         let mut client = Client::connect(&node.socket).await;
         let request = pb::AllocIdsRequest { owner: 7, ..Default::default() };
         let Ok(ReplyResult::AllocIds(reply)) = client.call(Op::AllocIds(request)).await else { unreachable!("no lease") };
         (node, client, reply.lease.expect("a lease"))
     };
-    let (node, mut client, lease) = tokio::time::timeout(Duration::from_secs(60), start).await.expect("it serves at once");
+    let (node, mut client, lease) = tokio::time::timeout(Duration::from_secs(60), startup).await.expect("it serves at once");
     assert!(time_ms(lease.first) >= ceiling_ms, "ids go on above the old ones");
     let before_s = unix_ms() / 1000;
-    let stored = client.append(append(&[("g", vec![Text::new(lease.first + 1, "ann", "no1", b"x")])])).await.unwrap();
+    let stored = client.append(append_request(&[("g", vec![TestMessage::new(lease.first + 1, "ann", "no1", b"x")])])).await.unwrap();
     assert!((before_s..=unix_ms() / 1000).contains(&stored[0].timestamp), "{stored:?}");
     node.close().await;
 }
 
 #[tokio::test]
-async fn ids_go_on_above_those_of_the_messages_when_the_log_is_lost() {
+async fn ids_stay_above_stored_messages_after_log_loss() {
     let folder = tempfile::tempdir().unwrap();
-    let config = config(folder.path(), 4);
+    let config = node_config(folder.path(), 4);
     let node = Node::open_with(folder.path(), &config).await.unwrap();
     // The clock was a year ahead when this message arrived.
-    let ahead = first_id(unix_ms() + 365 * DAY_MS, NodeId(1001), 3);
-    Client::connect(&node.socket).await.append(append(&[("g", vec![Text::new(ahead, "ann", "no1", b"x")])])).await.unwrap();
+    let future_id = first_id(unix_ms() + 365 * DAY_MS, NodeId(1001), 3);
+    Client::connect(&node.socket)
+        .await
+        .append(append_request(&[("g", vec![TestMessage::new(future_id, "ann", "no1", b"x")])]))
+        .await
+        .unwrap();
     node.close().await;
     std::fs::remove_dir_all(&config.raft_folder).unwrap();
-    let lost = Config { accepted_loss: "everything".into(), ..config };
-    let node = Node::open_with(folder.path(), &lost).await.unwrap();
-    let ids = Client::connect(&node.socket).await.alloc(1000).await;
-    assert!(ids.iter().all(|id| *id > ahead), "{ahead} and {ids:?}");
+    let lossy_config = Config { accepted_loss: "everything".into(), ..config };
+    let node = Node::open_with(folder.path(), &lossy_config).await.unwrap();
+    let ids = Client::connect(&node.socket).await.alloc_ids(1000).await;
+    assert!(ids.iter().all(|id| *id > future_id), "{future_id} and {ids:?}");
     node.close().await;
 }
 
 /// Creates the state machine of the only channel group, as at the start of a node.
-fn machine(db: &DataDb, newest: &Newest) -> ChannelMachine {
-    let place = GroupPlace { group: GroupId(2), shard: 0, shards: 1 };
-    let mut machine = ChannelMachine::new(place, db.clone(), 2, watch::channel(0).0, newest.clone(), ApplyMetrics::detached());
-    machine.applied().expect("a database that can be read");
+fn open_machine(db: &DataDb, newest_id: &NewestId) -> ChannelMachine {
+    let placement = GroupPlacement { group: GroupId(2), shard: 0, shard_count: 1 };
+    let mut machine = ChannelMachine::new(placement, db.clone(), 2, watch::channel(0).0, newest_id.clone(), ApplyMetrics::unregistered());
+    machine.applied_record().expect("a database that can be read");
     machine
 }
 
 /// Stores one message for each pair in `times`: the time in its id, and the clock when it is stored. Returns the stored times in seconds.
-fn store(machine: &mut ChannelMachine, times: &[(i64, i64)]) -> Vec<i64> {
-    let entry = |(index, (came_ms, clock_ms)): (u64, &(i64, i64))| {
-        let id = first_id(*came_ms, NodeId(1), 0) + index.cast_signed();
+fn store_messages(machine: &mut ChannelMachine, times: &[(i64, i64)]) -> Vec<i64> {
+    let entry = |(index, (id_time_ms, clock_ms)): (u64, &(i64, i64))| {
+        let id = first_id(*id_time_ms, NodeId(1), 0) + index.cast_signed();
         let mut command = begin_append(SENDERS_VERSION, *clock_ms, 0);
-        command.put_slice(&frames(&[("g", vec![Text::new(id, "ann", &format!("no{index}"), b"x")])]));
+        command.put_slice(&encode_batches(&[("g", vec![TestMessage::new(id, "ann", &format!("no{index}"), b"x")])]));
         Entry { index, term: 1, command: command.freeze() }
     };
     let entries: Vec<Entry> = (1..).zip(times).map(entry).collect();
-    let context = ApplyContext { record: Bytes::from_static(b"r"), index: entries.len() as u64, replay: false };
-    let answers = machine.apply(&context, entries).expect("the entries are right");
-    let second = |answer: &Bytes| match ChannelResult::read(&mut Reader::new(answer)) {
+    let context = ApplyContext { applied_record: Bytes::from_static(b"r"), index: entries.len() as u64, is_replay: false };
+    let responses = machine.apply(&context, entries).expect("the entries are right");
+    let timestamp_of = |response: &Bytes| match ChannelResult::read(&mut Reader::new(response)) {
         Ok(ChannelResult::Stored { timestamp_s, .. }) => timestamp_s,
         other => unreachable!("{other:?}"),
     };
-    answers.iter().map(second).collect()
+    responses.iter().map(timestamp_of).collect()
 }
 
 #[test]
-fn a_message_has_the_time_of_the_clock_whatever_it_said_before() {
+fn timestamp_follows_the_clock_even_backwards() {
     let folder = tempfile::tempdir().unwrap();
     let db = DataDb::open(folder.path(), &Options::default()).unwrap();
     let times = [NOW_MS, NOW_MS + DAY_MS, NOW_MS + 1_000].map(|clock_ms| (NOW_MS, clock_ms));
-    assert_eq!(store(&mut machine(&db, &Newest::default()), &times), times.map(|(_, clock_ms)| clock_ms / 1000));
+    assert_eq!(store_messages(&mut open_machine(&db, &NewestId::default()), &times), times.map(|(_, clock_ms)| clock_ms / 1000));
 }
 
 #[test]
-fn the_newest_id_is_known_before_a_takeover_without_a_look_at_the_channels() {
+fn newest_id_is_tracked_without_rescanning_channels() {
     let folder = tempfile::tempdir().unwrap();
     let db = DataDb::open(folder.path(), &Options::default()).unwrap();
     let put = |value: &[u8]| {
         let mut batch = Batch::new();
-        batch.put(Cf::Chan, keys::chan(Bucket::of("old"), 2, b"old"), value);
+        batch.put(Cf::Chan, keys::chan(Bucket::for_key("old"), 2, b"old"), value);
         db.write(&batch).unwrap();
     };
-    let row = |last_message_id| ChanRow { last_message_id, ..ChanRow::default() }.encode();
+    let row = |last_message_id| ChannelRow { last_message_id, ..ChannelRow::default() }.encode();
     put(&row(7));
-    let newest = Newest::default();
-    let mut machine = machine(&db, &newest);
-    assert!(newest.is_behind());
-    assert_eq!(newest.get(&db).unwrap(), 7, "of an earlier life");
+    let newest_id = NewestId::default();
+    let mut machine = open_machine(&db, &newest_id);
+    assert!(newest_id.has_unscanned());
+    assert_eq!(newest_id.get(&db).unwrap(), 7, "of an earlier life");
     // Damage the row, so that any further read of the channels fails.
     put(b"no row");
-    assert!(!newest.is_behind());
-    store(&mut machine, &[(NOW_MS + DAY_MS, NOW_MS)]);
-    let ahead = first_id(NOW_MS + DAY_MS, NodeId(1), 0) + 1;
-    assert_eq!(newest.get(&db).unwrap(), ahead);
-    machine.replaced().unwrap();
-    assert!(newest.get(&db).is_err() && newest.is_behind(), "nothing is known of a copy");
-    put(&row(ahead + 1));
-    assert_eq!(newest.get(&db).unwrap(), ahead + 1);
+    assert!(!newest_id.has_unscanned());
+    store_messages(&mut machine, &[(NOW_MS + DAY_MS, NOW_MS)]);
+    let future_id = first_id(NOW_MS + DAY_MS, NodeId(1), 0) + 1;
+    assert_eq!(newest_id.get(&db).unwrap(), future_id);
+    machine.on_snapshot_installed().unwrap();
+    assert!(newest_id.get(&db).is_err() && newest_id.has_unscanned(), "nothing is known of a copy");
+    put(&row(future_id + 1));
+    assert_eq!(newest_id.get(&db).unwrap(), future_id + 1);
 }
 
 #[test]
-fn a_limit_of_age_removes_nothing_young_because_a_clock_was_behind() {
+fn age_limit_spares_recent_messages_with_skewed_timestamps() {
     let folder = tempfile::tempdir().unwrap();
     let db = DataDb::open(folder.path(), &Options::default()).unwrap();
-    let (old, young) = ((NOW_MS - 180 * DAY_MS, NOW_MS - 180 * DAY_MS), (NOW_MS - DAY_MS, NOW_MS - DAY_MS));
+    let (old, recent) = ((NOW_MS - 180 * DAY_MS, NOW_MS - 180 * DAY_MS), (NOW_MS - DAY_MS, NOW_MS - DAY_MS));
     // The machine booted with its clock in 1970, and stored messages before the clock was synchronised.
-    let behind = (NOW_MS - DAY_MS, 5_000);
-    store(&mut machine(&db, &Newest::default()), &[vec![old; 2], vec![young; 4], vec![behind; 5], vec![young; 5]].concat());
+    let skewed = (NOW_MS - DAY_MS, 5_000);
+    store_messages(
+        &mut open_machine(&db, &NewestId::default()),
+        &[vec![old; 2], vec![recent; 4], vec![skewed; 5], vec![recent; 5]].concat(),
+    );
     let age = Limits { age_s: Some(90 * 86_400), ..Limits::default() };
-    let settings = Settings { types: BTreeMap::from([(2, age)]), ..Settings::default() };
-    let look = Look { settings, pressure_s: None, now_s: NOW_MS / 1000, before_s: NOW_MS / 1000 - 3_600 };
-    let due = look.bucket(&db, Bucket::of("g")).unwrap();
-    assert_eq!(due.iter().map(|due| due.first).collect::<Vec<_>>(), [3]);
+    let settings = RetentionSettings { by_type: BTreeMap::from([(2, age)]), ..RetentionSettings::default() };
+    let planner = Planner { settings, forced_age_s: None, now_s: NOW_MS / 1000, cutoff_s: NOW_MS / 1000 - 3_600 };
+    let due = planner.plan_bucket(&db, Bucket::for_key("g")).unwrap();
+    assert_eq!(due.iter().map(|due| due.first_seq).collect::<Vec<_>>(), [3]);
 }

@@ -1,19 +1,19 @@
-//! Tests conversations, debts and offers (`docs/cluster.md` §7), with a node in this process and a real socket.
+//! Tests conversations, pending updates and recorded syncs (`docs/cluster.md` §7), with a node in this process and a real socket.
 
-use wk_link::record::Stored;
+use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_proto::cluster::v1::query::Of;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
 
-use crate::client::{Client, Text, append, group};
-use crate::node::{Node, config};
+use crate::client::{Client, TestMessage, append_request, group_channel};
+use crate::node::{Node, node_config};
 
-fn change(uid: &str, channel: &str, how: pb::How) -> pb::ConversationChange {
+fn conversation_change(uid: &str, channel: &str, how: pb::How) -> pb::ConversationChange {
     pb::ConversationChange {
         uid: uid.into(),
-        channel: Some(group(channel)),
+        channel: Some(group_channel(channel)),
         kinds: pb::Kinds::Both.into(),
         how: how.into(),
         ..Default::default()
@@ -24,7 +24,7 @@ fn command(routing_id: &str, change: Change) -> pb::Command {
     pb::Command { routing_id: routing_id.into(), change: Some(change) }
 }
 
-fn conversation(change: pb::ConversationChange) -> pb::Command {
+fn conversation_command(change: pb::ConversationChange) -> pb::Command {
     command(&change.uid.clone(), Change::Conversation(change))
 }
 
@@ -37,13 +37,13 @@ async fn propose(client: &mut Client, commands: Vec<pb::Command>) -> u64 {
 
 /// Returns the channel and the positions `read`, `deleted` and `commands` of each conversation, and whether there are more.
 async fn conversations(client: &mut Client, uid: &str, after: Option<&str>, limit: u32) -> (Vec<(String, [u32; 3])>, bool) {
-    let request = pb::ConversationsRequest { uid: uid.into(), after: after.map(group), limit };
+    let request = pb::ConversationsRequest { uid: uid.into(), after: after.map(group_channel), limit };
     let Ok(ReplyResult::Conversations(reply)) = client.call(Op::Conversations(request)).await else { unreachable!("no conversations") };
     let row = |row: pb::Conversation| (row.channel.expect("a channel").id, [row.read, row.deleted, row.commands]);
     (reply.conversations.into_iter().map(row).collect(), reply.more)
 }
 
-async fn owed(client: &mut Client) -> Vec<pb::Owed> {
+async fn pending_updates(client: &mut Client) -> Vec<pb::Owed> {
     match client.call(Op::Owed(pb::OwedRequest { buckets: (0..1024).collect() })).await {
         Ok(ReplyResult::Owed(reply)) => reply.owed,
         other => unreachable!("no debts: {other:?}"),
@@ -53,116 +53,132 @@ async fn owed(client: &mut Client) -> Vec<pb::Owed> {
 #[tokio::test]
 async fn members_of_many_shards_join_in_one_request() {
     let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &config(folder.path(), 4)).await.unwrap();
+    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let uids: Vec<String> = (0..2000).map(|n| format!("u{n}")).collect();
-    let joined = |uid: &String| conversation(pb::ConversationChange { read: Some(7), ..change(uid, "g", pb::How::Join) });
+    let joined =
+        |uid: &String| conversation_command(pb::ConversationChange { read: Some(7), ..conversation_change(uid, "g", pb::How::Join) });
     propose(&mut client, uids.iter().map(joined).collect()).await;
     for uid in ["u0", "u77", "u1999"] {
         assert_eq!(conversations(&mut client, uid, None, 10).await, (vec![("g".into(), [7, 0, 0])], false));
     }
     for channel in ["a", "b____cmd", "c"] {
-        propose(&mut client, vec![conversation(change("u0", channel, pb::How::IfMissing))]).await;
+        propose(&mut client, vec![conversation_command(conversation_change("u0", channel, pb::How::IfMissing))]).await;
     }
     let names = |(rows, more): (Vec<(String, [u32; 3])>, bool)| (rows.into_iter().map(|row| row.0).collect::<Vec<_>>(), more);
     assert_eq!(names(conversations(&mut client, "u0", None, 3).await), (vec!["a".into(), "b".into(), "c".into()], true));
     assert_eq!(names(conversations(&mut client, "u0", Some("c"), 3).await), (vec!["g".into()], false));
-    let one = |uid: &str, channel: &str| Of::Conversation(pb::ConversationKey { uid: uid.into(), channel: Some(group(channel)) });
-    let found = client.lookup(one("u0", "b____cmd")).await.conversation.expect("a conversation");
-    assert_eq!((found.channel, found.kinds), (Some(group("b")), pb::Kinds::Both.into()));
-    assert_eq!(client.lookup(one("u1", "b")).await.conversation, None);
+    let query_for =
+        |uid: &str, channel: &str| Of::Conversation(pb::ConversationKey { uid: uid.into(), channel: Some(group_channel(channel)) });
+    let found = client.lookup(query_for("u0", "b____cmd")).await.conversation.expect("a conversation");
+    assert_eq!((found.channel, found.kinds), (Some(group_channel("b")), pb::Kinds::Both.into()));
+    assert_eq!(client.lookup(query_for("u1", "b")).await.conversation, None);
     node.close().await;
 }
 
 #[tokio::test]
-async fn a_debt_stays_until_it_is_paid() {
+async fn pending_update_survives_restart_until_cleared() {
     let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &config(folder.path(), 4)).await.unwrap();
+    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
-    let owe = |how: pb::How, uid: &str| pb::Owe {
-        channel: Some(group("g")),
+    let pending = |how: pb::How, uid: &str| pb::Owe {
+        channel: Some(group_channel("g")),
         how: how.into(),
         uids: vec![uid.into()],
         last: 5,
         ..Default::default()
     };
-    let both = vec![command("g", Change::Owe(owe(pb::How::Leave, "a"))), command("g", Change::Owe(owe(pb::How::Join, "b")))];
+    let both = vec![command("g", Change::Owe(pending(pb::How::Leave, "a"))), command("g", Change::Owe(pending(pb::How::Join, "b")))];
     let first = propose(&mut client, both).await;
-    let second = propose(&mut client, vec![command("g", Change::Owe(owe(pb::How::Join, "c")))]).await;
-    let third = propose(&mut client, vec![command("g", Change::Owe(owe(pb::How::Leave, "c")))]).await;
-    let all = owed(&mut client).await;
-    assert_eq!(all.iter().map(|owed| owed.index).collect::<Vec<_>>(), [first, first, second, third]);
-    assert_eq!(all[1].owe, Some(owe(pb::How::Join, "b")));
+    let second = propose(&mut client, vec![command("g", Change::Owe(pending(pb::How::Join, "c")))]).await;
+    let third = propose(&mut client, vec![command("g", Change::Owe(pending(pb::How::Leave, "c")))]).await;
+    let all = pending_updates(&mut client).await;
+    assert_eq!(all.iter().map(|update| update.index).collect::<Vec<_>>(), [first, first, second, third]);
+    assert_eq!(all[1].owe, Some(pending(pb::How::Join, "b")));
     drop(client);
     node.close().await;
 
-    let node = Node::open_with(folder.path(), &config(folder.path(), 4)).await.unwrap();
+    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
-    let paid = |index| command("g", Change::Paid(pb::OwedKey { channel: Some(group("g")), index }));
-    propose(&mut client, vec![paid(second)]).await;
-    assert_eq!(owed(&mut client).await, all[3..]);
-    propose(&mut client, vec![paid(third)]).await;
-    assert_eq!(owed(&mut client).await, []);
+    let clear = |index| command("g", Change::Paid(pb::OwedKey { channel: Some(group_channel("g")), index }));
+    propose(&mut client, vec![clear(second)]).await;
+    assert_eq!(pending_updates(&mut client).await, all[3..]);
+    propose(&mut client, vec![clear(third)]).await;
+    assert_eq!(pending_updates(&mut client).await, []);
     node.close().await;
 }
 
 #[tokio::test]
-async fn an_acknowledged_offer_moves_the_commands_of_who_is_still_there() {
+async fn sync_ack_advances_commands_of_existing_conversations() {
     let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &config(folder.path(), 4)).await.unwrap();
+    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
-    propose(&mut client, vec![conversation(change("ann", "a", pb::How::Join)), conversation(change("ann", "b", pb::How::Join))]).await;
-    let position = |channel: &str, seq| pb::Position { channel: Some(group(channel)), seq };
-    let offer = pb::Offer { uid: "ann".into(), channels: vec![position("a____cmd", 4), position("left", 9), position("b", 2)] };
-    propose(&mut client, vec![command("ann", Change::Offer(offer))]).await;
-    let acknowledged = || command("ann", Change::Ack(pb::Ack { uid: "ann".into(), seq: 2 }));
-    propose(&mut client, vec![acknowledged(), acknowledged()]).await;
+    propose(
+        &mut client,
+        vec![
+            conversation_command(conversation_change("ann", "a", pb::How::Join)),
+            conversation_command(conversation_change("ann", "b", pb::How::Join)),
+        ],
+    )
+    .await;
+    let position = |channel: &str, seq| pb::Position { channel: Some(group_channel(channel)), seq };
+    let sync = pb::Offer { uid: "ann".into(), channels: vec![position("a____cmd", 4), position("left", 9), position("b", 2)] };
+    propose(&mut client, vec![command("ann", Change::Offer(sync))]).await;
+    let ack = || command("ann", Change::Ack(pb::Ack { uid: "ann".into(), seq: 2 }));
+    propose(&mut client, vec![ack(), ack()]).await;
     let rows = conversations(&mut client, "ann", None, 10).await.0;
     assert_eq!(rows, [("a".into(), [0, 0, 4]), ("b".into(), [0, 0, 2])]);
-    assert_eq!(propose(&mut client, vec![acknowledged()]).await, 0, "no entry in the log when nothing is offered");
+    assert_eq!(propose(&mut client, vec![ack()]).await, 0, "no entry in the log when nothing is offered");
     node.close().await;
 }
 
 #[tokio::test]
-async fn a_head_knows_the_newest_own_message_of_everybody() {
+async fn head_reports_last_sent_seq_of_every_sender() {
     let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &config(folder.path(), 4)).await.unwrap();
+    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     // Eight users write in turn. The row of the channel holds only the last four senders, so the others move to index rows.
     for id in 1..=20 {
-        client.append(append(&[("g", vec![Text::new(id, &format!("u{}", id % 8), "", b"x")])])).await.unwrap();
+        client.append(append_request(&[("g", vec![TestMessage::new(id, &format!("u{}", id % 8), "", b"x")])])).await.unwrap();
     }
-    client.append(append(&[("g", vec![Text::new(21, "____system", "", b"x")])])).await.unwrap();
-    for (uid, own) in [("u0", 16), ("u1", 17), ("u4", 20), ("u5", 13), ("u7", 15), ("nobody", 0), ("", 0)] {
-        let head =
-            client.lookup(Of::Head(pb::HeadOf { channel: Some(group("g")), uid: uid.into(), ..Default::default() })).await.head.unwrap();
-        assert_eq!((head.first, head.last, head.own), (1, 21, own), "{uid}");
+    client.append(append_request(&[("g", vec![TestMessage::new(21, "____system", "", b"x")])])).await.unwrap();
+    for (uid, last_sent_seq) in [("u0", 16), ("u1", 17), ("u4", 20), ("u5", 13), ("u7", 15), ("nobody", 0), ("", 0)] {
+        let head = client
+            .lookup(Of::Head(pb::HeadOf { channel: Some(group_channel("g")), uid: uid.into(), ..Default::default() }))
+            .await
+            .head
+            .unwrap();
+        assert_eq!((head.first, head.last, head.own), (1, 21, last_sent_seq), "{uid}");
         assert!(head.last_ms > 0);
     }
-    let none = client.lookup(Of::Head(pb::HeadOf { channel: Some(group("none")), ..Default::default() })).await;
+    let none = client.lookup(Of::Head(pb::HeadOf { channel: Some(group_channel("none")), ..Default::default() })).await;
     assert_eq!(none.head, Some(pb::Head::default()));
     node.close().await;
 }
 
 #[tokio::test]
-async fn recent_messages_end_where_an_answer_is_full() {
+async fn recent_messages_stop_at_response_size_limit() {
     let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &config(folder.path(), 4)).await.unwrap();
+    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     for id in 1..=9 {
-        client.append(append(&[(&format!("g{}", id % 3), vec![Text::new(id, "ann", "", &vec![7; 900_000])])])).await.unwrap();
+        client
+            .append(append_request(&[(&format!("g{}", id % 3), vec![TestMessage::new(id, "ann", "", &vec![7; 900_000])])]))
+            .await
+            .unwrap();
     }
-    let head = |channel: &str, floor| pb::HeadOf { channel: Some(group(channel)), uid: "ann".into(), floor, ..Default::default() };
+    let head = |channel: &str, floor| pb::HeadOf { channel: Some(group_channel(channel)), uid: "ann".into(), floor, ..Default::default() };
     let channels = [head("g0", 2), head("none", 0), head("g1", 0), head("g2", 0), head("g1", 3)];
-    let mut answers = Vec::new();
-    while answers.len() < channels.len() {
-        let request = pb::RecentRequest { channels: channels[answers.len()..].to_vec(), limit: 3 };
+    let mut responses = Vec::new();
+    while responses.len() < channels.len() {
+        let request = pb::RecentRequest { channels: channels[responses.len()..].to_vec(), limit: 3 };
         let Ok(ReplyResult::Recent(reply)) = client.call(Op::Recent(request)).await else { unreachable!("no answer") };
-        assert!(answers.is_empty() != (reply.channels.len() == 2), "the first answer has room for six messages");
-        answers.extend(reply.channels);
+        assert!(responses.is_empty() != (reply.channels.len() == 2), "the first answer has room for six messages");
+        responses.extend(reply.channels);
     }
-    let seqs = |recent: &pb::Recent| Stored::read_all(&recent.records).unwrap().iter().map(|row| row.message_seq).collect::<Vec<_>>();
-    assert_eq!(answers.iter().map(seqs).collect::<Vec<_>>(), [vec![3], vec![], vec![1, 2, 3], vec![1, 2, 3], vec![]]);
-    assert_eq!(answers.iter().map(|recent| recent.head.unwrap().own).collect::<Vec<_>>(), [3, 0, 3, 3, 3]);
+    let seqs =
+        |recent: &pb::Recent| StoredMessage::read_all(&recent.records).unwrap().iter().map(|row| row.message_seq).collect::<Vec<_>>();
+    assert_eq!(responses.iter().map(seqs).collect::<Vec<_>>(), [vec![3], vec![], vec![1, 2, 3], vec![1, 2, 3], vec![]]);
+    assert_eq!(responses.iter().map(|recent| recent.head.unwrap().own).collect::<Vec<_>>(), [3, 0, 3, 3, 3]);
     node.close().await;
 }

@@ -1,101 +1,102 @@
 //! Tests edits of messages, with a node in this process.
 
-use wk_link::record::Stored;
+use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
 
-use crate::client::{Client, Text, append, group};
-use crate::node::{Node, config};
-use crate::restored::{backup, unpack};
+use crate::backup_restore::{backup, unpack};
+use crate::client::{Client, TestMessage, append_request, group_channel};
+use crate::node::{Node, node_config};
 
-fn edit(message_seq: u32, expected_version: u32, request_id: &str, payload: &'static str) -> pb::EditRequest {
-    let channel = Some(group("g1"));
+fn edit_request(message_seq: u32, expected_version: u32, request_id: &str, payload: &'static str) -> pb::EditRequest {
+    let channel = Some(group_channel("g1"));
     let request_id = request_id.into();
     let payload = payload.into();
     pb::EditRequest { channel, message_seq, expected_version, request_id, payload, change: pb::MessageChange::BackendEdit.into() }
 }
 
 /// Payloads and versions of all messages.
-async fn all(client: &mut Client) -> Vec<(String, u32)> {
-    let read = client.read(pb::ReadRequest { channel: Some(group("g1")), limit: 99, ..Default::default() }).await;
-    let text =
-        |row: &Stored<'_>| (String::from_utf8_lossy(row.message.payload).into_owned(), row.edited.map_or(0, |edited| edited.version));
-    Stored::read_all(&read.records).expect("whole records").iter().map(text).collect()
+async fn read_payloads(client: &mut Client) -> Vec<(String, u32)> {
+    let read = client.read(pb::ReadRequest { channel: Some(group_channel("g1")), limit: 99, ..Default::default() }).await;
+    let payload_and_version = |row: &StoredMessage<'_>| {
+        (String::from_utf8_lossy(row.message.payload).into_owned(), row.last_edit.map_or(0, |edited| edited.version))
+    };
+    StoredMessage::read_all(&read.records).expect("whole records").iter().map(payload_and_version).collect()
 }
 
 /// Sequences of the edited messages, and the time of the last edit.
-async fn edited(client: &mut Client, after_ms: i64) -> (Vec<u64>, i64) {
-    match client.call(Op::Edited(pb::EditedRequest { channel: Some(group("g1")), after_ms, limit: 99 })).await {
+async fn list_edited(client: &mut Client, after_ms: i64) -> (Vec<u64>, i64) {
+    match client.call(Op::Edited(pb::EditedRequest { channel: Some(group_channel("g1")), after_ms, limit: 99 })).await {
         Ok(ReplyResult::Edited(reply)) => {
-            let rows = Stored::read_all(&reply.records).expect("whole records");
+            let rows = StoredMessage::read_all(&reply.records).expect("whole records");
             (rows.iter().map(|row| row.message_seq).collect(), reply.last_ms)
         }
         other => unreachable!("not a list of edits: {other:?}"),
     }
 }
 
-fn texts(all: &[(&str, u32)]) -> Vec<(String, u32)> {
-    all.iter().map(|(text, version)| ((*text).to_owned(), *version)).collect()
+fn owned_payloads(pairs: &[(&str, u32)]) -> Vec<(String, u32)> {
+    pairs.iter().map(|(payload, version)| ((*payload).to_owned(), *version)).collect()
 }
 
 #[tokio::test]
-async fn an_edit_counts_once_and_stays() {
+async fn edit_is_idempotent_and_survives_restart() {
     let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &config(folder.path(), 4)).await.unwrap();
+    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
-    let sent = vec![Text::new(1, "ann", "n1", b"a"), Text::new(2, "ann", "", b"b"), Text::new(3, "ann", "n3", b"c")];
-    client.append(append(&[("g1", sent.clone())])).await.unwrap();
-    let done = client.edit(edit(1, 0, "r1", "A")).await.unwrap();
-    assert_eq!((done.result(), done.version), (pb::EditResult::Done, 1));
-    assert_eq!(client.edit(edit(1, 0, "r1", "A")).await.unwrap(), done, "the answer was lost");
-    for other in [edit(1, 0, "r2", "A"), edit(1, 0, "r1", "X"), edit(1, 2, "r1", "A")] {
+    let sent = vec![TestMessage::new(1, "ann", "n1", b"a"), TestMessage::new(2, "ann", "", b"b"), TestMessage::new(3, "ann", "n3", b"c")];
+    client.append(append_request(&[("g1", sent.clone())])).await.unwrap();
+    let applied = client.edit(edit_request(1, 0, "r1", "A")).await.unwrap();
+    assert_eq!((applied.result(), applied.version), (pb::EditResult::Done, 1));
+    assert_eq!(client.edit(edit_request(1, 0, "r1", "A")).await.unwrap(), applied, "the answer was lost");
+    for other in [edit_request(1, 0, "r2", "A"), edit_request(1, 0, "r1", "X"), edit_request(1, 2, "r1", "A")] {
         let reply = client.edit(other).await.unwrap();
         assert_eq!((reply.result(), reply.version), (pb::EditResult::Conflict, 1));
     }
-    assert_eq!(client.edit(edit(9, 0, "r1", "A")).await.unwrap().result(), pb::EditResult::Missing);
-    assert_eq!(client.edit(edit(2, 0, "r1", "B")).await.unwrap().version, 1);
-    let (seqs, last_ms) = edited(&mut client, 0).await;
-    assert_eq!((&*seqs, edited(&mut client, done.time_ms).await), (&[1, 2][..], (vec![2], last_ms)));
+    assert_eq!(client.edit(edit_request(9, 0, "r1", "A")).await.unwrap().result(), pb::EditResult::Missing);
+    assert_eq!(client.edit(edit_request(2, 0, "r1", "B")).await.unwrap().version, 1);
+    let (seqs, last_ms) = list_edited(&mut client, 0).await;
+    assert_eq!((&*seqs, list_edited(&mut client, applied.time_ms).await), (&[1, 2][..], (vec![2], last_ms)));
     // The sender got no acknowledgement and repeats the original messages. They must be recognised as duplicates.
-    let again = client.append(append(&[("g1", sent)])).await.unwrap().remove(0);
-    assert_eq!((&*again.message_seqs, &*again.duplicates), (&[1, 2, 3][..], &[true; 3][..]));
-    client.call(Op::Delete(pb::FindRequest { channel: Some(group("g1")), seqs: vec![2], ..Default::default() })).await.unwrap();
-    assert_eq!(client.edit(edit(2, 1, "r2", "B")).await.unwrap().result(), pb::EditResult::Missing);
+    let duplicates = client.append(append_request(&[("g1", sent)])).await.unwrap().remove(0);
+    assert_eq!((&*duplicates.message_seqs, &*duplicates.duplicates), (&[1, 2, 3][..], &[true; 3][..]));
+    client.call(Op::Delete(pb::FindRequest { channel: Some(group_channel("g1")), seqs: vec![2], ..Default::default() })).await.unwrap();
+    assert_eq!(client.edit(edit_request(2, 1, "r2", "B")).await.unwrap().result(), pb::EditResult::Missing);
     drop(client);
     node.close().await;
 
-    let node = Node::open_with(folder.path(), &config(folder.path(), 4)).await.unwrap();
+    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
-    assert_eq!(all(&mut client).await, texts(&[("A", 1), ("c", 0)]));
-    assert_eq!(client.edit(edit(1, 0, "r1", "A")).await.unwrap(), done);
-    assert_eq!(edited(&mut client, 0).await, (vec![1], last_ms));
+    assert_eq!(read_payloads(&mut client).await, owned_payloads(&[("A", 1), ("c", 0)]));
+    assert_eq!(client.edit(edit_request(1, 0, "r1", "A")).await.unwrap(), applied);
+    assert_eq!(list_edited(&mut client, 0).await, (vec![1], last_ms));
     node.close().await;
 }
 
 #[tokio::test]
-async fn a_restore_brings_older_texts_back_and_says_so() {
+async fn restore_reverts_edits_and_bumps_content_epoch() {
     let old = tempfile::tempdir().unwrap();
-    let node = Node::open_with(old.path(), &config(old.path(), 4)).await.unwrap();
+    let node = Node::open_with(old.path(), &node_config(old.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
-    client.append(append(&[("g1", vec![Text::new(1, "ann", "n1", b"a")])])).await.unwrap();
-    client.edit(edit(1, 0, "r1", "A")).await.unwrap();
+    client.append(append_request(&[("g1", vec![TestMessage::new(1, "ann", "n1", b"a")])])).await.unwrap();
+    client.edit(edit_request(1, 0, "r1", "A")).await.unwrap();
     let file = backup(&node.socket, pb::BackupRequest::default()).await.unwrap();
-    let lost = client.edit(edit(1, 1, "r2", "lost")).await.unwrap();
+    let lost = client.edit(edit_request(1, 1, "r2", "lost")).await.unwrap();
     let epoch = async |client: &mut Client| {
         client.send(Op::Lookup(pb::LookupRequest::default())).await;
-        client.reply().await.unwrap().content_epoch
+        client.next_reply().await.unwrap().content_epoch
     };
     assert_eq!(epoch(&mut client).await, 0);
     node.close().await;
 
     let folder = tempfile::tempdir().unwrap();
     unpack(&file, folder.path());
-    let node = Node::open_with(folder.path(), &config(folder.path(), 4)).await.unwrap();
+    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     assert!(epoch(&mut client).await > 0);
-    assert_eq!(all(&mut client).await, texts(&[("A", 1)]));
-    let new = client.edit(edit(1, 1, "r3", "new")).await.unwrap();
+    assert_eq!(read_payloads(&mut client).await, owned_payloads(&[("A", 1)]));
+    let new = client.edit(edit_request(1, 1, "r3", "new")).await.unwrap();
     assert!(new.time_ms > lost.time_ms, "a client that saw the lost edit must get this one");
     node.close().await;
 }

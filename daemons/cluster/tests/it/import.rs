@@ -1,29 +1,29 @@
 //! Tests the import of channels from another server.
 
 use bytes::BytesMut;
-use wk_link::record::{Stored, encode_row};
+use wk_link::record::{StoredMessage, encode_row};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Code;
 use wk_proto::cluster::v1::query::Of;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
 
-use crate::client::{Client, Text, append, group};
-use crate::node::{Node, config};
+use crate::client::{Client, TestMessage, append_request, group_channel};
+use crate::node::{Node, node_config};
 
 /// Message `n` of the old server.
-fn old(n: u32) -> Text {
-    Text::new(i64::from(n) + 1000, "ann", &format!("no{n}"), b"old")
+fn old_message(n: u32) -> TestMessage {
+    TestMessage::new(i64::from(n) + 1000, "ann", &format!("no{n}"), b"old")
 }
 
 /// Creates a request that continues after the old message `after`. 0: the channel is empty.
-fn request(channel: &str, after: u32, seqs: impl IntoIterator<Item = u32>, more: bool) -> pb::ImportRequest {
+fn import_request(channel: &str, after: u32, seqs: impl IntoIterator<Item = u32>, more: bool) -> pb::ImportRequest {
     let mut records = BytesMut::new();
     for seq in seqs {
-        Stored::encode_from_row(&mut records, seq.into(), &encode_row(i64::from(seq) + 500, &old(seq).encode()));
+        StoredMessage::encode_from_row(&mut records, seq.into(), &encode_row(i64::from(seq) + 500, &old_message(seq).encode()));
     }
-    let after_id = if after == 0 { 0 } else { old(after).id };
-    pb::ImportRequest { channel: Some(group(channel)), after_seq: after, after_id, records: records.freeze(), more }
+    let after_id = if after == 0 { 0 } else { old_message(after).id };
+    pb::ImportRequest { channel: Some(group_channel(channel)), after_seq: after, after_id, records: records.freeze(), more }
 }
 
 async fn import(client: &mut Client, request: pb::ImportRequest) -> Result<(bool, u32), pb::Error> {
@@ -33,7 +33,7 @@ async fn import(client: &mut Client, request: pb::ImportRequest) -> Result<(bool
     }
 }
 
-async fn claimed(client: &mut Client) -> Vec<String> {
+async fn claimed_channels(client: &mut Client) -> Vec<String> {
     let (mut names, mut after) = (Vec::new(), Vec::new());
     loop {
         let request = pb::ChannelsRequest { claimed: true, limit: 1, after, ..Default::default() };
@@ -48,108 +48,116 @@ async fn claimed(client: &mut Client) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_claimed_channel_waits_for_its_old_messages_and_goes_on_behind_them() {
+async fn claimed_channel_refuses_sends_until_import_ends() {
     let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &config(folder.path(), 4)).await.unwrap();
+    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     for channel in ["g", "g____cmd", "empty"] {
-        assert_eq!(import(&mut client, request(channel, 0, [], true)).await, Ok((true, 0)));
+        assert_eq!(import(&mut client, import_request(channel, 0, [], true)).await, Ok((true, 0)));
     }
-    let new = || append(&[("g", vec![Text::new(5000, "ben", "new", b"new")])]);
-    let refused = client.append(new()).await.unwrap();
+    let new_message = || append_request(&[("g", vec![TestMessage::new(5000, "ben", "new", b"new")])]);
+    let refused = client.append(new_message()).await.unwrap();
     assert_eq!(refused[0].error.as_ref().map(pb::Error::code), Some(Code::Importing));
-    assert_eq!(import(&mut client, request("g", 0, 1..=200, true)).await, Ok((true, 200)));
+    assert_eq!(import(&mut client, import_request("g", 0, 1..=200, true)).await, Ok((true, 200)));
     node.close().await;
 
     // After a restart, the import finds the claimed channels and its position in them.
-    let node = Node::open_with(folder.path(), &config(folder.path(), 4)).await.unwrap();
+    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
-    assert_eq!(claimed(&mut client).await, ["empty", "g", "g____cmd"]);
-    let stands = client.lookup(Of::LastSeq(group("g"))).await;
-    assert_eq!((stands.number, stands.message_id, stands.claimed), (200, old(200).id, true));
+    assert_eq!(claimed_channels(&mut client).await, ["empty", "g", "g____cmd"]);
+    let progress = client.lookup(Of::LastSeq(group_channel("g"))).await;
+    assert_eq!((progress.number, progress.message_id, progress.claimed), (200, old_message(200).id, true));
     // A client sends a new message and repeats an imported one. Only the new one is refused, with sequence 0.
-    let both = client.append(append(&[("g", vec![Text::new(5000, "ben", "new", b"new"), Text { id: 7000, ..old(200) }])])).await.unwrap();
+    let both = client
+        .append(append_request(&[("g", vec![TestMessage::new(5000, "ben", "new", b"new"), TestMessage { id: 7000, ..old_message(200) }])]))
+        .await
+        .unwrap();
     assert_eq!((&both[0].error, &*both[0].message_seqs, &*both[0].duplicates), (&None, &[0, 200][..], &[false, true][..]));
-    assert_eq!(import(&mut client, request("g", 100, 101..=300, true)).await, Ok((false, 200)), "it does not follow");
-    assert_eq!(import(&mut client, request("g", 200, [201, 205], false)).await, Ok((true, 205)));
+    assert_eq!(import(&mut client, import_request("g", 100, 101..=300, true)).await, Ok((false, 200)), "it does not follow");
+    assert_eq!(import(&mut client, import_request("g", 200, [201, 205], false)).await, Ok((true, 205)));
     for channel in ["g____cmd", "empty"] {
-        assert_eq!(import(&mut client, request(channel, 0, [], false)).await, Ok((true, 0)));
+        assert_eq!(import(&mut client, import_request(channel, 0, [], false)).await, Ok((true, 0)));
     }
-    assert_eq!(claimed(&mut client).await, [""; 0]);
+    assert_eq!(claimed_channels(&mut client).await, [""; 0]);
 
     // A repeated old message is a duplicate, and a new message gets the next sequence. The last import request can still be repeated.
-    let again = client.append(append(&[("g", vec![Text { id: 7000, ..old(205) }])])).await.unwrap();
-    assert_eq!((again[0].message_ids[0], again[0].message_seqs[0], again[0].duplicates[0]), (old(205).id, 205, true));
-    assert_eq!(client.append(new()).await.unwrap()[0].message_seqs, [206]);
-    assert_eq!(import(&mut client, request("g", 200, [201, 205], false)).await, Ok((true, 206)));
-    assert_eq!(import(&mut client, request("g", 205, 206..=210, false)).await, Ok((false, 206)), "both servers have messages of their own");
+    let duplicate = client.append(append_request(&[("g", vec![TestMessage { id: 7000, ..old_message(205) }])])).await.unwrap();
+    assert_eq!((duplicate[0].message_ids[0], duplicate[0].message_seqs[0], duplicate[0].duplicates[0]), (old_message(205).id, 205, true));
+    assert_eq!(client.append(new_message()).await.unwrap()[0].message_seqs, [206]);
+    assert_eq!(import(&mut client, import_request("g", 200, [201, 205], false)).await, Ok((true, 206)));
+    assert_eq!(
+        import(&mut client, import_request("g", 205, 206..=210, false)).await,
+        Ok((false, 206)),
+        "both servers have messages of their own"
+    );
 
     // Only the new message is in the journal.
     let mut entries = Vec::new();
     for group in 0..4 {
         entries.extend(client.journal(pb::JournalRequest { group, limit: 100, ..Default::default() }).await.entries);
     }
-    let records: Vec<_> = entries.iter().flat_map(|entry| Stored::read_all(&entry.records).unwrap()).map(|row| row.message_seq).collect();
+    let records: Vec<_> =
+        entries.iter().flat_map(|entry| StoredMessage::read_all(&entry.records).unwrap()).map(|row| row.message_seq).collect();
     assert_eq!(records, [206]);
     node.close().await;
 }
 
 #[tokio::test]
-async fn the_events_of_an_old_stream_go_with_its_message() {
+async fn imported_stream_events_are_removed_with_their_message() {
     let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &config(folder.path(), 4)).await.unwrap();
+    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
-    let of = pb::EventsOf { channel: Some(group("g")), client_msg_no: old(2).no };
+    let stream_ref = pb::EventsOf { channel: Some(group_channel("g")), client_msg_no: old_message(2).client_msg_no };
     let key = pb::EventKey { key: "main".into(), text: "all of it".into(), status: pb::EventStatus::Closed.into(), ..Default::default() };
     let events = pb::Events { revision: 1, writer: 1, keys: vec![key], ..Default::default() };
-    let save = pb::EventsChange { of: Some(of.clone()), events: Some(events), pieces: Vec::new() };
+    let save = pb::EventsChange { of: Some(stream_ref.clone()), events: Some(events), pieces: Vec::new() };
     let save = pb::Command { routing_id: "g".into(), change: Some(pb::command::Change::Events(save)) };
-    let stream = pb::StreamRow { channel: Some(group("g")), from_uid: "ann".into(), message_id: old(2).id, deleted: false };
+    let stream = pb::StreamRow { channel: Some(group_channel("g")), from_uid: "ann".into(), message_id: old_message(2).id, deleted: false };
     // A save may be repeated.
-    for command in [&save, &stream.put(&old(2).no), &save] {
+    for command in [&save, &stream.put_command(&old_message(2).client_msg_no), &save] {
         client.call(Op::Propose(pb::ProposeRequest { commands: vec![command.clone()] })).await.unwrap();
     }
-    assert_eq!(import(&mut client, request("g", 0, 1..=3, false)).await, Ok((true, 3)));
-    let mut text = async || {
+    assert_eq!(import(&mut client, import_request("g", 0, 1..=3, false)).await, Ok((true, 3)));
+    let mut stored_text = async || {
         let Ok(ReplyResult::Events(reply)) =
-            client.call(Op::Events(pb::EventsRequest { of: vec![of.clone()], public: false, values_max: None })).await
+            client.call(Op::Events(pb::EventsRequest { of: vec![stream_ref.clone()], public: false, values_max: None })).await
         else {
             unreachable!("no answer")
         };
         reply.events[0].keys.first().map(|key| key.text.clone())
     };
-    assert_eq!(text().await.as_deref(), Some("all of it"));
+    assert_eq!(stored_text().await.as_deref(), Some("all of it"));
     let mut other = Client::connect(&node.socket).await;
-    for (seq, left) in [(2, true), (3, false)] {
+    for (seq, is_retained) in [(2, true), (3, false)] {
         let before = Some(pb::clear_request::Before::Seq(seq));
-        other.call(Op::Clear(pb::ClearRequest { channel: Some(group("g")), before })).await.unwrap();
-        assert_eq!(text().await.is_some(), left);
+        other.call(Op::Clear(pb::ClearRequest { channel: Some(group_channel("g")), before })).await.unwrap();
+        assert_eq!(stored_text().await.is_some(), is_retained);
     }
     node.close().await;
 }
 
 #[tokio::test]
-async fn what_no_log_can_hold_is_refused_whole() {
+async fn invalid_import_is_refused_atomically() {
     let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &config(folder.path(), 1)).await.unwrap();
+    let node = Node::open_with(folder.path(), &node_config(folder.path(), 1)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
-    let cut = |mut request: pb::ImportRequest| {
+    let truncated = |mut request: pb::ImportRequest| {
         request.records.truncate(request.records.len() - 1);
         request
     };
     let cases = [
-        (request("g", 0, 1..=257, true), Code::TooLarge),
-        (request("g", 0, [1, 1], true), Code::Rejected),
-        (request("g", 0, [2, 1], true), Code::Rejected),
-        (request("g", 5, [5], true), Code::Rejected),
-        (cut(request("g", 0, [1, 2], true)), Code::Rejected),
-        (request("", 0, [1], true), Code::Rejected),
-        (pb::ImportRequest { channel: None, ..request("g", 0, [1], true) }, Code::Rejected),
+        (import_request("g", 0, 1..=257, true), Code::TooLarge),
+        (import_request("g", 0, [1, 1], true), Code::Rejected),
+        (import_request("g", 0, [2, 1], true), Code::Rejected),
+        (import_request("g", 5, [5], true), Code::Rejected),
+        (truncated(import_request("g", 0, [1, 2], true)), Code::Rejected),
+        (import_request("", 0, [1], true), Code::Rejected),
+        (pb::ImportRequest { channel: None, ..import_request("g", 0, [1], true) }, Code::Rejected),
     ];
     for (request, code) in cases {
         let refused = import(&mut client, request.clone()).await;
         assert_eq!(refused.map_err(|error| error.code()), Err(code), "{request:?}");
     }
-    assert_eq!(client.lookup(Of::LastSeq(group("g"))).await, pb::Answer::default(), "not even claimed");
+    assert_eq!(client.lookup(Of::LastSeq(group_channel("g"))).await, pb::Answer::default(), "not even claimed");
     node.close().await;
 }

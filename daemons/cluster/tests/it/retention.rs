@@ -4,103 +4,108 @@
 use std::time::Duration;
 
 use wk_cluster::config::Config;
-use wk_cluster::retention::{Limits, Settings};
-use wk_link::record::{ChannelBatch, Stored};
+use wk_cluster::retention::{Limits, RetentionSettings};
+use wk_link::record::{ChannelBatch, StoredMessage};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::query::Of;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
 use wk_types::ChannelType;
 
-use crate::client::{Client, PATIENCE, Text, append, group};
-use crate::node::{Node, config};
+use crate::client::{Client, TIMEOUT, TestMessage, append_request, group_channel};
+use crate::node::{Node, node_config};
 
-fn text(n: i64) -> Text {
-    Text::new(n, &format!("u{}", n % 3), &if n % 4 == 0 { String::new() } else { format!("no{n}") }, format!("message {n}").as_bytes())
+fn test_message(n: i64) -> TestMessage {
+    TestMessage::new(
+        n,
+        &format!("u{}", n % 3),
+        &if n % 4 == 0 { String::new() } else { format!("no{n}") },
+        format!("message {n}").as_bytes(),
+    )
 }
 
 /// Appends the messages with these numbers to a channel, one request for each. Returns their ids and sequences.
 async fn write(client: &mut Client, channel: &str, numbers: impl IntoIterator<Item = i64>) -> Vec<(i64, u64)> {
-    let mut places = Vec::new();
+    let mut ids_and_seqs = Vec::new();
     for n in numbers {
-        let stored = client.append(append(&[(channel, vec![text(n)])])).await.unwrap();
-        places.push((stored[0].message_ids[0], stored[0].message_seqs[0]));
+        let stored = client.append(append_request(&[(channel, vec![test_message(n)])])).await.unwrap();
+        ids_and_seqs.push((stored[0].message_ids[0], stored[0].message_seqs[0]));
     }
-    places
+    ids_and_seqs
 }
 
-pub(crate) async fn seqs(client: &mut Client, channel: &str) -> Vec<u64> {
-    let read = client.read(pb::ReadRequest { channel: Some(group(channel)), limit: 10_000, ..Default::default() }).await;
-    Stored::read_all(&read.records).unwrap().iter().map(|row| row.message_seq).collect()
+pub(crate) async fn read_seqs(client: &mut Client, channel: &str) -> Vec<u64> {
+    let read = client.read(pb::ReadRequest { channel: Some(group_channel(channel)), limit: 10_000, ..Default::default() }).await;
+    StoredMessage::read_all(&read.records).unwrap().iter().map(|row| row.message_seq).collect()
 }
 
-pub(crate) async fn removed(client: &mut Client, op: Op) -> Result<u64, pb::Error> {
+pub(crate) async fn remove_messages(client: &mut Client, op: Op) -> Result<u64, pb::Error> {
     match client.call(op).await? {
         ReplyResult::Clear(reply) | ReplyResult::Delete(reply) => Ok(reply.messages),
         other => unreachable!("{other:?}"),
     }
 }
 
-pub(crate) fn clear(channel: &str, before: Option<pb::clear_request::Before>) -> Op {
-    Op::Clear(pb::ClearRequest { channel: Some(group(channel)), before })
+pub(crate) fn clear_op(channel: &str, before: Option<pb::clear_request::Before>) -> Op {
+    Op::Clear(pb::ClearRequest { channel: Some(group_channel(channel)), before })
 }
 
 async fn head(client: &mut Client, channel: &str, uid: &str, floor: u32) -> pb::Head {
-    let of = pb::HeadOf { channel: Some(group(channel)), uid: uid.into(), floor, ..Default::default() };
-    client.lookup(Of::Head(of)).await.head.unwrap()
+    let query = pb::HeadOf { channel: Some(group_channel(channel)), uid: uid.into(), floor, ..Default::default() };
+    client.lookup(Of::Head(query)).await.head.unwrap()
 }
 
 #[tokio::test]
-async fn a_deleted_message_is_gone_and_its_repetition_is_not_stored() {
+async fn deleted_message_is_hidden_and_still_deduplicated() {
     let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &config(folder.path(), 4)).await.unwrap();
+    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     write(&mut client, "g", 1..=10).await;
     let request = pb::FindRequest {
-        channel: Some(group("g")),
+        channel: Some(group_channel("g")),
         seqs: vec![3, 99],
         message_ids: vec![4, 5],
         client_msg_nos: vec!["no10".into(), "none".into()],
         ranges: Vec::new(),
     };
-    assert_eq!(removed(&mut client, Op::Delete(request.clone())).await, Ok(4));
-    assert_eq!(removed(&mut client, Op::Delete(request)).await, Ok(0), "they are gone");
-    assert_eq!(seqs(&mut client, "g").await, [1, 2, 6, 7, 8, 9]);
+    assert_eq!(remove_messages(&mut client, Op::Delete(request.clone())).await, Ok(4));
+    assert_eq!(remove_messages(&mut client, Op::Delete(request)).await, Ok(0), "they are gone");
+    assert_eq!(read_seqs(&mut client, "g").await, [1, 2, 6, 7, 8, 9]);
     // Deleted messages are still recognised as duplicates, with or without a client number.
     assert_eq!(write(&mut client, "g", [3, 4, 10, 11]).await, [(3, 3), (4, 4), (10, 10), (11, 11)]);
-    let stored = |payload: Option<&[u8]>, message_id| {
+    let stored_message = |payload: Option<&[u8]>, message_id| {
         let from_uid = "u0".into();
         let client_msg_no = "no3".into();
         let payload = payload.map(<[u8]>::to_vec);
-        Of::Stored(pb::StoredKey { channel: Some(group("g")), message_id, from_uid, client_msg_no, payload })
+        Of::Stored(pb::StoredKey { channel: Some(group_channel("g")), message_id, from_uid, client_msg_no, payload })
     };
     for (payload, id, found) in [(Some(&b"message 3"[..]), 77, 3), (None, 3, 3), (None, 77, 0)] {
-        assert_eq!(client.lookup(stored(payload, id)).await.message_id, found);
+        assert_eq!(client.lookup(stored_message(payload, id)).await.message_id, found);
     }
     // `gone` counts only deletions above the floor, and above the user's newest own message.
     assert_eq!(head(&mut client, "g", "", 0).await.gone, 4);
     assert_eq!(head(&mut client, "g", "", 4).await.gone, 2);
     assert_eq!(head(&mut client, "g", "u0", 0).await, pb::Head { own: 9, gone: 1, ..head(&mut client, "g", "", 0).await });
-    let of = pb::HeadOf { channel: Some(group("g")), uid: String::new(), floor: 7, counted: Some(3), ..Default::default() };
-    let recent = Op::Recent(pb::RecentRequest { channels: vec![of], limit: 2 });
+    let query = pb::HeadOf { channel: Some(group_channel("g")), uid: String::new(), floor: 7, counted: Some(3), ..Default::default() };
+    let recent = Op::Recent(pb::RecentRequest { channels: vec![query], limit: 2 });
     let Ok(ReplyResult::Recent(reply)) = client.call(recent).await else { unreachable!("no answer") };
-    let found = Stored::read_all(&reply.channels[0].records).unwrap().iter().map(|row| row.message_seq).collect::<Vec<_>>();
+    let found = StoredMessage::read_all(&reply.channels[0].records).unwrap().iter().map(|row| row.message_seq).collect::<Vec<_>>();
     assert_eq!((found, reply.channels[0].head.unwrap().gone), (vec![9, 11], 3));
     node.close().await;
 }
 
 #[tokio::test]
-async fn a_cleared_channel_goes_on_at_its_sequence() {
+async fn cleared_channel_continues_its_sequence() {
     use pb::clear_request::Before;
     let folder = tempfile::tempdir().unwrap();
-    let settings = config(folder.path(), 4);
+    let settings = node_config(folder.path(), 4);
     let node = Node::open_with(folder.path(), &settings).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     write(&mut client, "g", 1..=100).await;
-    assert_eq!(removed(&mut client, clear("g", Some(Before::Seq(80)))).await, Ok(79));
-    assert_eq!(removed(&mut client, clear("g", Some(Before::Seq(80)))).await, Ok(0));
-    assert_eq!(removed(&mut client, clear("g", Some(Before::Second(1000)))).await, Ok(0), "nothing is so old");
-    assert_eq!(seqs(&mut client, "g").await, (80..=100).collect::<Vec<_>>());
+    assert_eq!(remove_messages(&mut client, clear_op("g", Some(Before::Seq(80)))).await, Ok(79));
+    assert_eq!(remove_messages(&mut client, clear_op("g", Some(Before::Seq(80)))).await, Ok(0));
+    assert_eq!(remove_messages(&mut client, clear_op("g", Some(Before::Second(1000)))).await, Ok(0), "nothing is so old");
+    assert_eq!(read_seqs(&mut client, "g").await, (80..=100).collect::<Vec<_>>());
     assert_eq!(head(&mut client, "g", "", 0).await.first, 80);
     // If a trimmed message is repeated, it is stored as a new one.
     assert_eq!(write(&mut client, "g", [5, 8, 81]).await, [(5, 101), (8, 102), (81, 81)]);
@@ -110,56 +115,56 @@ async fn a_cleared_channel_goes_on_at_its_sequence() {
     let node = Node::open_with(folder.path(), &Config { disk_reserve_bytes: u64::MAX / 4, ..settings }).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let refused = async {
-        while client.append(append(&[("g", vec![text(200)])])).await.is_ok() {
+        while client.append(append_request(&[("g", vec![test_message(200)])])).await.is_ok() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, refused).await.unwrap();
-    let single = pb::FindRequest { channel: Some(group("g")), seqs: vec![90], ..Default::default() };
-    assert_eq!(removed(&mut client, Op::Delete(single)).await, Ok(1));
-    assert!(removed(&mut client, clear("g", None)).await.unwrap() >= 22);
-    assert_eq!(seqs(&mut client, "g").await, [0_u64; 0]);
+    tokio::time::timeout(TIMEOUT, refused).await.unwrap();
+    let single = pb::FindRequest { channel: Some(group_channel("g")), seqs: vec![90], ..Default::default() };
+    assert_eq!(remove_messages(&mut client, Op::Delete(single)).await, Ok(1));
+    assert!(remove_messages(&mut client, clear_op("g", None)).await.unwrap() >= 22);
+    assert_eq!(read_seqs(&mut client, "g").await, [0_u64; 0]);
     let head = head(&mut client, "g", "", 0).await;
     assert_eq!((head.first, head.gone), (head.last + 1, 0));
     node.close().await;
 }
 
 #[tokio::test]
-async fn what_was_gone_already_is_not_counted() {
+async fn removal_count_excludes_already_deleted_messages() {
     use pb::clear_request::Before;
     let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &config(folder.path(), 4)).await.unwrap();
+    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     write(&mut client, "g", 1..=10).await;
     // Message 1 is named by sequence and by id, and message 2 twice by sequence.
-    let two = pb::FindRequest { channel: Some(group("g")), seqs: vec![1, 2, 2], message_ids: vec![1], ..Default::default() };
-    assert_eq!(removed(&mut client, Op::Delete(two)).await, Ok(2));
-    assert_eq!(removed(&mut client, clear("g", Some(Before::Seq(5)))).await, Ok(2), "3 and 4");
-    let one = pb::FindRequest { channel: Some(group("g")), seqs: vec![7], ..Default::default() };
-    assert_eq!(removed(&mut client, Op::Delete(one)).await, Ok(1));
-    assert_eq!(removed(&mut client, clear("g", None)).await, Ok(5));
+    let two = pb::FindRequest { channel: Some(group_channel("g")), seqs: vec![1, 2, 2], message_ids: vec![1], ..Default::default() };
+    assert_eq!(remove_messages(&mut client, Op::Delete(two)).await, Ok(2));
+    assert_eq!(remove_messages(&mut client, clear_op("g", Some(Before::Seq(5)))).await, Ok(2), "3 and 4");
+    let one = pb::FindRequest { channel: Some(group_channel("g")), seqs: vec![7], ..Default::default() };
+    assert_eq!(remove_messages(&mut client, Op::Delete(one)).await, Ok(1));
+    assert_eq!(remove_messages(&mut client, clear_op("g", None)).await, Ok(5));
     node.close().await;
 }
 
 #[tokio::test]
-async fn commands_go_without_the_streams_of_their_chat() {
+async fn clearing_commands_keeps_stream_events_of_the_chat() {
     let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &config(folder.path(), 4)).await.unwrap();
+    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     write(&mut client, "g", [1]).await;
     write(&mut client, "g____cmd", 2..=4).await;
-    let of = pb::EventsOf { channel: Some(group("g")), client_msg_no: "no1".into() };
+    let query = pb::EventsOf { channel: Some(group_channel("g")), client_msg_no: "no1".into() };
     let events = pb::Events { revision: 1, writer: 1, ..Default::default() };
-    let save = pb::EventsChange { of: Some(of.clone()), events: Some(events), pieces: Vec::new() };
+    let save = pb::EventsChange { of: Some(query.clone()), events: Some(events), pieces: Vec::new() };
     let save = pb::Command { routing_id: "g".into(), change: Some(pb::command::Change::Events(save)) };
     // The time in id 1 makes the stream message look very old.
-    let stream = pb::StreamRow { channel: Some(group("g")), from_uid: "u1".into(), message_id: 1, deleted: false };
-    for command in [stream.put("no1"), save] {
+    let stream = pb::StreamRow { channel: Some(group_channel("g")), from_uid: "u1".into(), message_id: 1, deleted: false };
+    for command in [stream.put_command("no1"), save] {
         client.call(Op::Propose(pb::ProposeRequest { commands: vec![command] })).await.unwrap();
     }
     let mut revision = async || {
         let Ok(ReplyResult::Events(reply)) =
-            client.call(Op::Events(pb::EventsRequest { of: vec![of.clone()], public: false, values_max: None })).await
+            client.call(Op::Events(pb::EventsRequest { of: vec![query.clone()], public: false, values_max: None })).await
         else {
             unreachable!()
         };
@@ -167,97 +172,100 @@ async fn commands_go_without_the_streams_of_their_chat() {
     };
     assert_eq!(revision().await, 1);
     let mut other = Client::connect(&node.socket).await;
-    assert_eq!(removed(&mut other, clear("g____cmd", None)).await, Ok(3));
+    assert_eq!(remove_messages(&mut other, clear_op("g____cmd", None)).await, Ok(3));
     assert_eq!(revision().await, 1, "the chat is still there");
-    assert_eq!(removed(&mut other, clear("g", None)).await, Ok(1));
+    assert_eq!(remove_messages(&mut other, clear_op("g", None)).await, Ok(1));
     assert_eq!(revision().await, 0);
     node.close().await;
 }
 
-/// Moves the cursors of all groups except `held` to the end of the journal.
-pub(crate) async fn read_journal(client: &mut Client, held: u16) {
-    let cursors = client.cursors().await;
+/// Moves the cursors of all groups except `held_group` to the end of the journal.
+pub(crate) async fn consume_journal(client: &mut Client, held_group: u16) {
+    let cursors = client.load_cursors().await;
     let at_end = |cursor: pb::Cursor| pb::Cursor { index: u64::MAX, ..cursor };
-    let cursors = cursors.cursors.into_iter().filter(|cursor| cursor.group != u32::from(held)).map(at_end).collect();
+    let cursors = cursors.cursors.into_iter().filter(|cursor| cursor.group != u32::from(held_group)).map(at_end).collect();
     client.call(Op::SaveCursors(pb::SaveCursorsRequest { cursors, owner: None })).await.unwrap();
 }
 
 #[tokio::test]
-async fn limits_remove_the_oldest_messages_that_every_consumer_has_read() {
+async fn limits_trim_only_messages_read_by_all_consumers() {
     let folder = tempfile::tempdir().unwrap();
     let limits = Limits { count: Some(10), ..Limits::default() };
-    let retention = Settings { types: [(2, limits)].into(), hour: Duration::from_millis(600), ..Settings::default() };
-    let node = Node::open_with(folder.path(), &Config { retention, ..config(folder.path(), 4) }).await.unwrap();
+    let retention =
+        RetentionSettings { by_type: [(2, limits)].into(), min_age: Duration::from_millis(600), ..RetentionSettings::default() };
+    let node = Node::open_with(folder.path(), &Config { retention, ..node_config(folder.path(), 4) }).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     write(&mut client, "many", 1..=50).await;
     write(&mut client, "few", 1..=5).await;
     write(&mut client, "own", 1..=50).await;
     let key = pb::RowKey { table: pb::Table::Retention.into(), id: "own".into(), sub: 2 };
-    let own = pb::RetentionRow { max_count: Some(3), ..Default::default() };
-    let change = pb::command::Change::Put(pb::PutRow { key: Some(key), value: prost::Message::encode_to_vec(&own) });
+    let channel_limits = pb::RetentionRow { max_count: Some(3), ..Default::default() };
+    let change = pb::command::Change::Put(pb::PutRow { key: Some(key), value: prost::Message::encode_to_vec(&channel_limits) });
     let commands = vec![pb::Command { routing_id: "own".into(), change: Some(change) }];
     client.call(Op::Propose(pb::ProposeRequest { commands })).await.unwrap();
-    // The channel `held` is in another raft group, whose journal is never read. So its messages must be kept.
-    let shard = |id: &str| wk_types::Bucket::of(id).index() % 4;
-    let held = (0..).map(|n| format!("held{n}")).find(|id| !["many", "own", "few"].iter().any(|known| shard(known) == shard(id))).unwrap();
-    write(&mut client, &held, 1..=50).await;
-    // Wait for two trims. By the second one, the retention check has certainly visited the group of `held` too.
+    // The channel `held_channel` is in another raft group, whose journal is never read. So its messages must be kept.
+    let shard = |id: &str| wk_types::Bucket::for_key(id).index() % 4;
+    let held_channel =
+        (0..).map(|n| format!("held{n}")).find(|id| !["many", "own", "few"].iter().any(|known| shard(known) == shard(id))).unwrap();
+    write(&mut client, &held_channel, 1..=50).await;
+    // Wait for two trims. By the second one, the retention check has certainly visited the group of `held_channel` too.
     for last in [50, 60] {
-        read_journal(&mut client, shard(&held)).await;
+        consume_journal(&mut client, shard(&held_channel)).await;
         let trimmed = async {
-            while seqs(&mut client, "many").await.len() > 10 || seqs(&mut client, "own").await.len() > 3 {
+            while read_seqs(&mut client, "many").await.len() > 10 || read_seqs(&mut client, "own").await.len() > 3 {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, trimmed).await.unwrap();
-        assert_eq!(seqs(&mut client, "many").await, (last - 9..=last).collect::<Vec<_>>());
+        tokio::time::timeout(TIMEOUT, trimmed).await.unwrap();
+        assert_eq!(read_seqs(&mut client, "many").await, (last - 9..=last).collect::<Vec<_>>());
         write(&mut client, "many", 51..=60).await;
     }
-    assert_eq!(seqs(&mut client, "own").await, [48, 49, 50]);
-    assert_eq!((seqs(&mut client, "few").await.len(), seqs(&mut client, &held).await.len()), (5, 50));
+    assert_eq!(read_seqs(&mut client, "own").await, [48, 49, 50]);
+    assert_eq!((read_seqs(&mut client, "few").await.len(), read_seqs(&mut client, &held_channel).await.len()), (5, 50));
     node.close().await;
 }
 
 #[tokio::test]
-async fn a_channel_that_keeps_everything_is_no_part_of_the_total() {
+async fn unlimited_channel_is_exempt_from_total_size_limit() {
     let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &config(folder.path(), 1)).await.unwrap();
+    let node = Node::open_with(folder.path(), &node_config(folder.path(), 1)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let key = pb::RowKey { table: pb::Table::Retention.into(), id: "kept".into(), sub: 2 };
-    let zeros = pb::RetentionRow { max_age_s: Some(0), max_count: Some(0), max_bytes: Some(0) };
-    let change = pb::command::Change::Put(pb::PutRow { key: Some(key), value: prost::Message::encode_to_vec(&zeros) });
+    let unlimited = pb::RetentionRow { max_age_s: Some(0), max_count: Some(0), max_bytes: Some(0) };
+    let change = pb::command::Change::Put(pb::PutRow { key: Some(key), value: prost::Message::encode_to_vec(&unlimited) });
     let commands = vec![pb::Command { routing_id: "kept".into(), change: Some(change) }];
     client.call(Op::Propose(pb::ProposeRequest { commands })).await.unwrap();
-    let bucket = |id: &str| wk_types::Bucket::of(id).index();
+    let bucket = |id: &str| wk_types::Bucket::for_key(id).index();
     let before = (0..).map(|n| format!("before{n}")).find(|id| bucket(id) < bucket("kept")).unwrap();
-    let behind = (0..).map(|n| format!("behind{n}")).find(|id| bucket(id) > bucket("kept")).unwrap();
-    for channel in ["kept", &before, &behind] {
+    let after = (0..).map(|n| format!("behind{n}")).find(|id| bucket(id) > bucket("kept")).unwrap();
+    for channel in ["kept", &before, &after] {
         write(&mut client, channel, 1..=20).await;
     }
     // Restart, so that all messages are in files, where their size is measured.
     node.close().await;
-    let types = [(2, Limits { age_s: Some(86_400), ..Limits::default() })].into();
-    let retention = Settings { total_bytes: 1, types, hour: Duration::from_millis(600), ..Settings::default() };
-    let node = Node::open_with(folder.path(), &Config { retention, ..config(folder.path(), 1) }).await.unwrap();
+    let by_type = [(2, Limits { age_s: Some(86_400), ..Limits::default() })].into();
+    let retention = RetentionSettings { total_bytes_max: 1, by_type, min_age: Duration::from_millis(600), ..RetentionSettings::default() };
+    let node = Node::open_with(folder.path(), &Config { retention, ..node_config(folder.path(), 1) }).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
-    read_journal(&mut client, u16::MAX).await;
+    consume_journal(&mut client, u16::MAX).await;
     // The retention check visits the buckets in order. When both of these channels are empty, it has also checked "kept", which is between
     // them.
-    let gone = async {
-        while !seqs(&mut client, &before).await.is_empty() || !seqs(&mut client, &behind).await.is_empty() {
+    let removal = async {
+        while !read_seqs(&mut client, &before).await.is_empty() || !read_seqs(&mut client, &after).await.is_empty() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, gone).await.unwrap();
-    assert_eq!(seqs(&mut client, "kept").await.len(), 20);
+    tokio::time::timeout(TIMEOUT, removal).await.unwrap();
+    assert_eq!(read_seqs(&mut client, "kept").await.len(), 20);
     node.close().await;
 }
 
 #[tokio::test]
-async fn a_temporary_channel_goes_with_all_its_rows_and_its_sequences_do_not_come_again() {
+async fn expired_temp_channel_is_removed_and_seqs_are_not_reused() {
     let folder = tempfile::tempdir().unwrap();
-    let quick = Settings { hour: Duration::from_millis(600), temporary: Duration::from_secs(2), ..Settings::default() };
-    let node = Node::open_with(folder.path(), &Config { retention: quick, ..config(folder.path(), 1) }).await.unwrap();
+    let fast_retention =
+        RetentionSettings { min_age: Duration::from_millis(600), temp_channel_ttl: Duration::from_secs(2), ..RetentionSettings::default() };
+    let node = Node::open_with(folder.path(), &Config { retention: fast_retention, ..node_config(folder.path(), 1) }).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let channel = |id: &str| Some(pb::ChannelRef { id: id.into(), r#type: 8 });
     let list = || Some(pb::ListKey { list: pb::List::Subscribers.into(), channel: channel("t") });
@@ -266,30 +274,30 @@ async fn a_temporary_channel_goes_with_all_its_rows_and_its_sequences_do_not_com
     client.call(Op::Propose(pb::ProposeRequest { commands })).await.unwrap();
     let send = async |client: &mut Client, n: i64| {
         let mut batches = bytes::BytesMut::new();
-        ChannelBatch::encode(&mut batches, "t____cmd", ChannelType::TEMP, [&text(n).encode()[..]].into_iter());
+        ChannelBatch::encode(&mut batches, "t____cmd", ChannelType::TEMP, [&test_message(n).encode()[..]].into_iter());
         client.append(pb::AppendRequest { channels: 1, batches: batches.freeze(), owner: None }).await.unwrap()[0].message_seqs[0]
     };
     for n in 1..=5 {
         assert_eq!(send(&mut client, n).await, n.cast_unsigned());
     }
-    read_journal(&mut client, u16::MAX).await;
+    consume_journal(&mut client, u16::MAX).await;
     let last = Of::LastSeq(channel("t____cmd").unwrap());
-    let gone = async {
+    let removal = async {
         while client.lookup(last.clone()).await.number != 0 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, gone).await.unwrap();
+    tokio::time::timeout(TIMEOUT, removal).await.unwrap();
     assert_eq!(client.lookup(Of::Count(list().unwrap())).await.number, 0);
-    let owed = Op::Owed(pb::OwedRequest { buckets: vec![wk_types::Bucket::of("t").index().into()] });
-    let Ok(ReplyResult::Owed(owed)) = client.call(owed).await else { unreachable!("no answer") };
-    let owe = owed.owed[0].owe.clone().unwrap();
-    assert_eq!((owe.how(), owe.uids), (pb::How::Leave, vec!["ann".to_owned(), "ben".to_owned()]));
+    let pending = Op::Owed(pb::OwedRequest { buckets: vec![wk_types::Bucket::for_key("t").index().into()] });
+    let Ok(ReplyResult::Owed(pending)) = client.call(pending).await else { unreachable!("no answer") };
+    let update = pending.owed[0].owe.clone().unwrap();
+    assert_eq!((update.how(), update.uids), (pb::How::Leave, vec!["ann".to_owned(), "ben".to_owned()]));
     drop(client);
     node.close().await;
     // Repeated messages are now stored as new ones, with sequences that no user has acknowledged. Restart with the default retention, so
     // that they cannot expire during the test.
-    let node = Node::open_with(folder.path(), &config(folder.path(), 1)).await.unwrap();
+    let node = Node::open_with(folder.path(), &node_config(folder.path(), 1)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     assert_eq!((send(&mut client, 4).await, send(&mut client, 5).await, send(&mut client, 4).await), (6, 7, 6));
     node.close().await;

@@ -7,42 +7,42 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 use wk_cluster::config::Config;
-use wk_link::record::Stored;
+use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
 use wk_raft::RaftOptions;
 
-use crate::client::{Client, Text, append, group};
-use crate::node::{Node, config};
+use crate::client::{Client, TestMessage, append_request, group_channel};
+use crate::node::{Node, node_config};
 
 /// Environment variable for `cluster.threads`. Daemons that a test starts read it too.
-const VARIABLE: &str = "WK_CLUSTER_THREADS";
+const THREADS_ENV: &str = "WK_CLUSTER_THREADS";
 
 /// Threads for the groups of the tests in this process.
 #[expect(clippy::disallowed_methods, reason = "the test that reruns the others can only pass them a variable")]
-pub(crate) fn asked() -> usize {
-    std::env::var(VARIABLE).map_or(1, |count| count.parse().expect("a number"))
+pub(crate) fn thread_count() -> usize {
+    std::env::var(THREADS_ENV).map_or(1, |count| count.parse().expect("a number"))
 }
 
-/// Tests that involve several threads of a node: appends, reads, long polls, takeovers, restarts, imports, removals, backup and restore.
-const MEETINGS: [&str; 7] = [
+/// Tests that involve several threads of a node: appends, reads, long polls, ownership changes, restarts, imports, removals, backup and restore.
+const CROSS_THREAD_TESTS: [&str; 7] = [
     "node::",
-    "clock::ids_go_on_above_those_of_the_messages_when_the_log_is_lost",
+    "clock::ids_stay_above_stored_messages_after_log_loss",
     "conversations::members_of_many_shards_join_in_one_request",
-    "import::a_claimed_channel_waits_for_its_old_messages_and_goes_on_behind_them",
-    "import::the_events_of_an_old_stream_go_with_its_message",
-    "restored::what_was_acknowledged_comes_back_and_nothing_is_given_out_twice",
-    "retention::a_deleted_message_is_gone_and_its_repetition_is_not_stored",
+    "import::claimed_channel_refuses_sends_until_import_ends",
+    "import::imported_stream_events_are_removed_with_their_message",
+    "backup_restore::restore_keeps_acked_messages_and_never_reuses_ids_or_seqs",
+    "retention::deleted_message_is_hidden_and_still_deduplicated",
 ];
 
 #[test]
-fn what_holds_on_one_thread_holds_on_three() {
-    let again = Command::new(std::env::current_exe().unwrap()).args(MEETINGS).env(VARIABLE, "3").output().unwrap();
-    let said = String::from_utf8_lossy(&again.stdout);
-    assert!(again.status.success(), "{said}{}", String::from_utf8_lossy(&again.stderr));
+fn cross_thread_tests_pass_on_three_threads() {
+    let output = Command::new(std::env::current_exe().unwrap()).args(CROSS_THREAD_TESTS).env(THREADS_ENV, "3").output().unwrap();
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{stdout}{}", String::from_utf8_lossy(&output.stderr));
     // Each name must match at least one test.
-    assert!(MEETINGS.iter().all(|name| said.contains(&format!("test {name}"))), "{said}");
+    assert!(CROSS_THREAD_TESTS.iter().all(|name| stdout.contains(&format!("test {name}"))), "{stdout}");
 }
 
 const CHANNELS: u8 = 24;
@@ -51,61 +51,62 @@ const CHANNELS: u8 = 24;
 /// duplicates.
 type Request = Vec<(u8, Vec<(u8, u8)>)>;
 
-fn history() -> impl Strategy<Value = Vec<Request>> {
+fn request_sequence() -> impl Strategy<Value = Vec<Request>> {
     let messages = prop::collection::vec((0..12_u8, 0..3_u8), 1..4);
     prop::collection::vec(prop::collection::vec((0..CHANNELS, messages), 1..6), 200..300)
 }
 
-/// Answers by request, channel and message: id, sequence, and whether the message was a duplicate.
-type Answers = Vec<Vec<Vec<(i64, u64, bool)>>>;
+/// Responses by request, channel and message: id, sequence, and whether the message was a duplicate.
+type Responses = Vec<Vec<Vec<(i64, u64, bool)>>>;
 /// Id, sequence and payload of the messages in each channel.
 type Log = Vec<Vec<(i64, u64, Vec<u8>)>>;
 
 /// Sends all requests at once to a node with this number of threads.
-async fn tell(folder: &Path, threads: usize, history: &[Request]) -> (Answers, Log) {
+async fn run_requests(folder: &Path, threads: usize, requests: &[Request]) -> (Responses, Log) {
     let raft = RaftOptions { threads, ..RaftOptions::default() };
-    let node = Node::open_with(folder, &Config { raft, ..config(folder, 8) }).await.expect("a node");
+    let node = Node::open_with(folder, &Config { raft, ..node_config(folder, 8) }).await.expect("a node");
     let mut client = Client::connect(&node.socket).await;
     let mut ids = 1..;
-    for request in history {
-        let mut text = |(no, payload): &(u8, u8)| Text::new(ids.next().expect("an id"), "u", &no.to_string(), &[*payload]);
+    for request in requests {
+        let mut new_message =
+            |(msg_no, payload): &(u8, u8)| TestMessage::new(ids.next().expect("an id"), "u", &msg_no.to_string(), &[*payload]);
         let names: Vec<String> = request.iter().map(|(channel, _)| format!("g{channel}")).collect();
-        let texts = request.iter().map(|(_, messages)| messages.iter().map(&mut text).collect());
-        let channels: Vec<(&str, Vec<Text>)> = names.iter().map(String::as_str).zip(texts).collect();
-        client.send(Op::Append(append(&channels))).await;
+        let batches = request.iter().map(|(_, messages)| messages.iter().map(&mut new_message).collect());
+        let channels: Vec<(&str, Vec<TestMessage>)> = names.iter().map(String::as_str).zip(batches).collect();
+        client.send(Op::Append(append_request(&channels))).await;
     }
-    let mut answers = vec![Vec::new(); history.len()];
-    for _ in history {
-        let reply = client.reply().await.expect("a reply");
+    let mut responses = vec![Vec::new(); requests.len()];
+    for _ in requests {
+        let reply = client.next_reply().await.expect("a reply");
         let Some(ReplyResult::Append(appended)) = reply.result else { unreachable!("not appended: {reply:?}") };
         let messages = |channel: pb::ChannelAppended| {
             assert_eq!(channel.error, None);
-            let places = channel.message_ids.into_iter().zip(channel.message_seqs).zip(channel.duplicates);
-            places.map(|((id, seq), known)| (id, seq, known)).collect()
+            let results = channel.message_ids.into_iter().zip(channel.message_seqs).zip(channel.duplicates);
+            results.map(|((id, seq), is_duplicate)| (id, seq, is_duplicate)).collect()
         };
         // Requests are numbered from 1.
-        answers[usize::try_from(reply.id).expect("a number of ours") - 1] = appended.channels.into_iter().map(messages).collect();
+        responses[usize::try_from(reply.id).expect("a number of ours") - 1] = appended.channels.into_iter().map(messages).collect();
     }
     let mut log = Vec::new();
     for channel in 0..CHANNELS {
-        let all = pb::ReadRequest { channel: Some(group(&format!("g{channel}"))), limit: 10_000, ..Default::default() };
+        let all = pb::ReadRequest { channel: Some(group_channel(&format!("g{channel}"))), limit: 10_000, ..Default::default() };
         let records = client.read(all).await.records;
-        let rows = Stored::read_all(&records).expect("frames");
+        let rows = StoredMessage::read_all(&records).expect("frames");
         log.push(rows.iter().map(|row| (row.message.message_id, row.message_seq, row.message.payload.to_vec())).collect());
     }
     node.close().await;
-    (answers, log)
+    (responses, log)
 }
 
 #[tokio::test]
-async fn random_histories_have_the_same_answers() {
+async fn responses_are_equal_on_one_and_three_threads() {
     let mut runner = TestRunner::deterministic();
     for _ in 0..2 {
-        let history = history().new_tree(&mut runner).expect("a history").current();
+        let requests = request_sequence().new_tree(&mut runner).expect("a history").current();
         let (one, three) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let expected = tell(one.path(), 1, &history).await;
-        assert!(expected.0.iter().flatten().flatten().any(|(.., known)| *known), "some messages come again");
-        assert_eq!(tell(three.path(), 3, &history).await, expected);
-        assert_eq!(tell(three.path(), 1, &[]).await.1, expected.1, "what three threads have written, one reads");
+        let expected = run_requests(one.path(), 1, &requests).await;
+        assert!(expected.0.iter().flatten().flatten().any(|(.., is_duplicate)| *is_duplicate), "some messages come again");
+        assert_eq!(run_requests(three.path(), 3, &requests).await, expected);
+        assert_eq!(run_requests(three.path(), 1, &[]).await.1, expected.1, "what three threads have written, one reads");
     }
 }

@@ -4,7 +4,7 @@
 use libfuzzer_sys::fuzz_target;
 use wk_gateway::reactor::ws::{Decoder, Piece};
 
-fn run<'a>(chunks: impl IntoIterator<Item = &'a [u8]>) -> Option<Vec<u8>> {
+fn decode_all<'a>(chunks: impl IntoIterator<Item = &'a [u8]>) -> Option<Vec<u8>> {
     let mut decoder = Decoder::default();
     let (mut all, mut out) = (Vec::new(), Vec::new());
     for mut input in chunks {
@@ -22,6 +22,6 @@ fn run<'a>(chunks: impl IntoIterator<Item = &'a [u8]>) -> Option<Vec<u8>> {
 }
 
 fuzz_target!(|bytes: &[u8]| {
-    let cut = usize::from(bytes.first().copied().unwrap_or(1) % 16 + 1);
-    assert_eq!(run([bytes]), run(bytes.chunks(cut)));
+    let chunk_len = usize::from(bytes.first().copied().unwrap_or(1) % 16 + 1);
+    assert_eq!(decode_all([bytes]), decode_all(bytes.chunks(chunk_len)));
 });

@@ -1,5 +1,5 @@
-//! SUB and UNSUB of data channels (client.md §6.8). The answer waits until the push worker of the user has received the subscription. So the
-//! client misses no message after the answer.
+//! SUB and UNSUB of data channels (client.md §6.8). The response waits until the push worker of the user has received the subscription. So the
+//! client misses no message after the response.
 
 use wk_link::{Kind, item};
 use wk_types::Reason;
@@ -7,28 +7,28 @@ use wk_types::channel::EDITS_CHANNEL;
 use wk_wire::{SubAction, Suback};
 
 use super::Hub;
-use crate::answers;
-use crate::exchange::{Command, SubEvent};
 use crate::limits::SUBSCRIPTIONS_MAX;
+use crate::messages::{Command, SubEvent};
+use crate::responses;
 
 impl Hub {
     pub(super) fn on_sub(&mut self, event: SubEvent) {
-        let SubEvent { at, sub, id } = event;
-        let Some(session) = self.sessions.get_mut(&at.conn) else { return };
-        let subscribes = sub.action != SubAction::UNSUBSCRIBE;
-        let edits = sub.channel_id == EDITS_CHANNEL;
+        let SubEvent { location, sub, id } = event;
+        let Some(session) = self.sessions.get_mut(&location.conn) else { return };
+        let is_subscribe = sub.action != SubAction::UNSUBSCRIBE;
+        let is_edits_channel = sub.channel_id == EDITS_CHANNEL;
         let channels = session.channels.get_or_insert_default();
-        let full = subscribes && channels.len() >= SUBSCRIPTIONS_MAX && !channels.contains(sub.channel_id.as_str());
-        let refused = match () {
+        let at_limit = is_subscribe && channels.len() >= SUBSCRIPTIONS_MAX && !channels.contains(sub.channel_id.as_str());
+        let refusal = match () {
             // Every user may subscribe to this channel, because it carries only edits of messages in the user's own chats.
-            () if edits => None,
-            () if full => Some(Reason::RATE_LIMIT),
-            () if !wk_types::demo::may_reach(&session.uid, &sub.channel_id) => Some(Reason::AUTH_FAIL),
-            () if !session.proven && self.settings.visitors.has(&session.uid) => Some(Reason::AUTH_FAIL),
+            () if is_edits_channel => None,
+            () if at_limit => Some(Reason::RATE_LIMIT),
+            () if !wk_types::demo::can_send_to(&session.uid, &sub.channel_id) => Some(Reason::AUTH_FAIL),
+            () if !session.has_valid_token && self.settings.visitors.is_visitor(&session.uid) => Some(Reason::AUTH_FAIL),
             () => None,
         };
-        match subscribes {
-            true if refused.is_some() => {}
+        match is_subscribe {
+            true if refusal.is_some() => {}
             true => drop(channels.insert(sub.channel_id.as_str().into())),
             false => drop(channels.remove(sub.channel_id.as_str())),
         }
@@ -37,27 +37,27 @@ impl Hub {
         let json = session.json;
         let version = session.version;
         let dialect = session.dialect;
-        let body = self.encoder.encode(&item::Subscription { conn: at.conn, channel_id: &sub.channel_id });
-        let answer = Suback::to(sub, refused.unwrap_or(Reason::SUCCESS));
+        let body = self.encoder.encode(&item::Subscription { conn: location.conn, channel_id: &sub.channel_id });
+        let suback = Suback::to(sub, refusal.unwrap_or(Reason::SUCCESS));
         self.scratch.clear();
-        match edits {
-            true => answers::edits_ready(&mut self.scratch, json, version, dialect),
-            false => answers::suback(&mut self.scratch, json, version, dialect, id.as_ref(), &answer),
+        match is_edits_channel {
+            true => responses::edits_ready(&mut self.scratch, json, version, dialect),
+            false => responses::suback(&mut self.scratch, json, version, dialect, id.as_ref(), &suback),
         }
-        let frame = self.frames.copy(&self.scratch);
-        if refused.is_some() {
-            return self.commands.push(Command::Suback(at, frame));
+        let frame = self.frame_encoder.copy(&self.scratch);
+        if refusal.is_some() {
+            return self.commands.push(Command::Suback(location, frame));
         }
         // This token cannot collide with those of sessions: they are connection ids, which are far larger.
-        let token = self.shared.next_sub();
-        self.subs.insert(token, (at, frame));
-        self.tell_push(bucket, if subscribes { Kind::Subscribe } else { Kind::Unsubscribe }, body, token);
+        let token = self.shared.next_sub_token();
+        self.pending_subacks.insert(token, (location, frame));
+        self.send_to_push_worker(bucket, if is_subscribe { Kind::Subscribe } else { Kind::Unsubscribe }, body, token);
     }
 
-    /// Answers the SUB with this token, after the push worker has received it. Returns false if no SUB has this token.
-    pub(super) fn answer_sub(&mut self, token: u64) -> bool {
-        let Some((at, frame)) = self.subs.remove(&token) else { return false };
-        self.commands.push(Command::Suback(at, frame));
+    /// Responds to the SUB with this token, after the push worker has received it. Returns false if no SUB has this token.
+    pub(super) fn complete_sub(&mut self, token: u64) -> bool {
+        let Some((location, frame)) = self.pending_subacks.remove(&token) else { return false };
+        self.commands.push(Command::Suback(location, frame));
         true
     }
 }

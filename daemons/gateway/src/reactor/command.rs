@@ -1,58 +1,58 @@
-//! Carries out the commands for a reactor: answers of workers, requests of operators, and the steps of a stop.
+//! Carries out the commands for a reactor: responses of workers, requests of operators, and the steps of a stop.
 
 use std::io;
 
 use bytes::Bytes;
 
-use super::conn::{Conn, Cx, End, Stage};
-use super::run::Reactor;
-use crate::exchange::{At, CloseReason, Command};
-use crate::limits::{INSPECT_MAX, OUTPUT_CROWDED_BYTES_MAX};
-use crate::traffic::{Part, Seen};
+use super::conn::{CloseRequest, Conn, ConnContext, Stage};
+use super::event_loop::Reactor;
+use crate::limits::{INSPECT_BATCH_SLOTS, OUTPUT_EVICT_THRESHOLD_BYTES};
+use crate::messages::{CloseReason, Command, ConnLocation};
+use crate::traffic::{ConnStats, StatsBatch};
 
 impl Reactor {
     pub(super) fn on_command(&mut self, command: Command) -> io::Result<()> {
         match command {
-            Command::Admit => {
+            Command::StartAccept => {
                 self.accepting = true;
                 self.arm_accepts()?;
             }
             Command::StopAccept => {
-                self.stop_accept = true;
+                self.stop_accept_pending = true;
                 self.cancel_accepts()?;
             }
             Command::Adopt(socket, transport) => self.adopt(socket, transport),
-            Command::Connack(at, frame, true) => self.on_connack(at, &frame)?,
-            Command::Connack(at, frame, false) => {
-                self.with_conn(at, |conn, cx| {
-                    conn.put(&frame, cx);
-                    Err(End::after_flush(CloseReason::Refused))
+            Command::Connack(location, frame, true) => self.on_connack(location, &frame)?,
+            Command::Connack(location, frame, false) => {
+                self.with_conn(location, |conn, cx| {
+                    conn.write_frame(&frame, cx);
+                    Err(CloseRequest::after_flush(CloseReason::Refused))
                 });
             }
-            Command::Sendack(at, frame, cost, accepted_us) => {
-                self.answered.observe(self.workspace.now_us.saturating_sub(accepted_us) as f64 / 1e6);
-                self.with_conn(at, |conn, cx| {
-                    conn.put(&frame, cx);
-                    conn.release(cost, cx)
+            Command::Sendack(location, frame, size_bytes, accepted_us) => {
+                self.sendack_latency.observe(self.state.now_us.saturating_sub(accepted_us) as f64 / 1e6);
+                self.with_conn(location, |conn, cx| {
+                    conn.write_frame(&frame, cx);
+                    conn.complete_send(size_bytes, cx)
                 });
             }
-            Command::Suback(at, frame) => {
-                self.with_conn(at, |conn, cx| {
-                    conn.answer_sub(&frame, cx);
+            Command::Suback(location, frame) => {
+                self.with_conn(location, |conn, cx| {
+                    conn.write_suback(&frame, cx);
                     Ok(())
                 });
             }
-            Command::Write(at, frame) => self.on_recv(at, &frame),
-            Command::Kick(at, frame, after_ms) => self.on_kick(at, &frame, after_ms),
-            Command::Close(at, reason) => {
-                self.with_conn(at, |_, _| Err(End::at_once(reason)));
+            Command::Write(location, frame) => self.on_recv(location, &frame),
+            Command::Kick(location, frame, after_ms) => self.on_kick(location, &frame, after_ms),
+            Command::Close(location, reason) => {
+                self.with_conn(location, |_, _| Err(CloseRequest::immediate(reason)));
             }
-            Command::Resume => self.feed_starved(),
+            Command::Resume => self.resume_blocked(),
             // An error means that the caller is gone.
-            Command::HealthCheck(tell) => drop(tell.send(())),
-            Command::Inspect(from, tell) => drop(tell.send(self.inspect(from))),
-            Command::Halt(halt) => self.halt = Some(halt),
-            Command::Take(moved) => self.take_over(moved),
+            Command::HealthCheck(tx) => drop(tx.send(())),
+            Command::Inspect(from, tx) => drop(tx.send(self.inspect(from))),
+            Command::Freeze(request) => self.freeze_request = Some(request),
+            Command::Restore(conns) => self.restore_conns(conns),
             Command::Quiesce => self.on_quiesce()?,
             Command::Drain => self.on_drain()?,
         }
@@ -60,87 +60,87 @@ impl Reactor {
     }
 
     /// Returns the slot of a connection; `None`: the slot is free, or another connection uses it now.
-    fn find(&self, at: At) -> Option<usize> {
-        let index = at.slot as usize;
-        self.slots.get(index).filter(|slot| slot.conn.at.conn == at.conn).map(|_| index)
+    fn find_slot(&self, location: ConnLocation) -> Option<usize> {
+        let index = location.slot as usize;
+        self.slots.get(index).filter(|slot| slot.conn.location.conn == location.conn).map(|_| index)
     }
 
-    /// Reports the connections in the next [`INSPECT_MAX`] slots, starting at `from`.
-    fn inspect(&self, from: usize) -> Part {
-        let (next, end) = (from.saturating_add(INSPECT_MAX), self.slots.capacity());
-        let slots = (from..next.min(end)).filter_map(|index| self.slots.get(index)).filter(|slot| slot.ending.is_none());
-        let seen = slots.map(|slot| {
-            let Conn { at, traffic, peer, active_ms, .. } = slot.conn;
-            Seen { conn: at.conn, peer, traffic, pending_bytes: slot.output(), active_ms }
+    /// Reports the connections in the next [`INSPECT_BATCH_SLOTS`] slots, starting at `from`.
+    fn inspect(&self, from: usize) -> StatsBatch {
+        let (next_slot, end) = (from.saturating_add(INSPECT_BATCH_SLOTS), self.slots.capacity());
+        let slots = (from..next_slot.min(end)).filter_map(|index| self.slots.get(index)).filter(|slot| slot.closing.is_none());
+        let stats = slots.map(|slot| {
+            let Conn { location, traffic, peer, last_active_ms, .. } = slot.conn;
+            ConnStats { conn: location.conn, peer, traffic, pending_bytes: slot.unsent_bytes(), last_active_ms }
         });
-        Part { seen: seen.collect(), next: Some(next).filter(|next| *next < end) }
+        StatsBatch { stats: stats.collect(), next_slot: Some(next_slot).filter(|next_slot| *next_slot < end) }
     }
 
-    /// Runs `work` on a connection. A panic ends only this connection. Returns false if the connection is gone or ending.
-    fn with_conn(&mut self, at: At, work: impl FnOnce(&mut Conn, &mut Cx<'_>) -> Result<(), End>) -> bool {
-        self.find(at).is_some_and(|index| self.work(index, work))
+    /// Runs `f` on a connection. A panic ends only this connection. Returns false if the connection is gone or ending.
+    fn with_conn(&mut self, location: ConnLocation, f: impl FnOnce(&mut Conn, &mut ConnContext<'_>) -> Result<(), CloseRequest>) -> bool {
+        self.find_slot(location).is_some_and(|index| self.with_slot(index, f))
     }
 
     /// Writes a RECV. One round can bring many RECVs for a client that does not read. So the output limits are checked at once, not only at the end
     /// of the round.
-    fn on_recv(&mut self, at: At, frame: &Bytes) {
-        let Some(index) = self.find(at) else { return };
-        let worked = self.work(index, |conn, cx| {
-            conn.recv(frame, cx);
+    fn on_recv(&mut self, location: ConnLocation, frame: &Bytes) {
+        let Some(index) = self.find_slot(location) else { return };
+        let handled = self.with_slot(index, |conn, cx| {
+            conn.write_recv(frame, cx);
             Ok(())
         });
-        if worked && self.slots.get(index).is_some_and(|slot| slot.out.len() > OUTPUT_CROWDED_BYTES_MAX) {
-            self.check_output(index);
+        if handled && self.slots.get(index).is_some_and(|slot| slot.out.len() > OUTPUT_EVICT_THRESHOLD_BYTES) {
+            self.enforce_output_limits(index);
         }
     }
 
     /// Writes the CONNACK in a separate send, because some clients lose frames that arrive in the same read as the CONNACK (client.md §8.3).
-    fn on_connack(&mut self, at: At, frame: &Bytes) -> io::Result<()> {
-        let Some(index) = self.find(at) else { return Ok(()) };
-        let waiting = self.slots.get(index).is_some_and(|s| s.conn.stage == Stage::Waiting);
-        if waiting
-            && self.work(index, |conn, cx| {
-                conn.put(frame, cx);
+    fn on_connack(&mut self, location: ConnLocation, frame: &Bytes) -> io::Result<()> {
+        let Some(index) = self.find_slot(location) else { return Ok(()) };
+        let awaits_connack = self.slots.get(index).is_some_and(|s| s.conn.stage == Stage::AwaitingConnack);
+        if awaits_connack
+            && self.with_slot(index, |conn, cx| {
+                conn.write_frame(frame, cx);
                 Ok(())
             })
         {
             self.start_send(index)?;
-            if let Some(slot) = self.slots.get_mut(index).filter(|slot| slot.ending.is_none()) {
-                slot.client = true;
-                self.common.shared.client_came();
+            if let Some(slot) = self.slots.get_mut(index).filter(|slot| slot.closing.is_none()) {
+                slot.is_logged_in = true;
+                self.deps.shared.inc_clients();
             }
-            self.work(index, |conn, cx| conn.open(cx));
+            self.with_slot(index, |conn, cx| conn.complete_login(cx));
         }
         Ok(())
     }
 
-    fn on_kick(&mut self, at: At, frame: &Bytes, after_ms: u32) {
-        let Some(index) = self.find(at) else { return };
-        let close_ms = self.workspace.now_ms + u64::from(after_ms);
+    fn on_kick(&mut self, location: ConnLocation, frame: &Bytes, after_ms: u32) {
+        let Some(index) = self.find_slot(location) else { return };
+        let close_ms = self.state.now_ms + u64::from(after_ms);
         // Send the frame only for the first kick, so that the client gets only one DISCONNECT.
-        let worked = self.work(index, |conn, cx| {
+        let handled = self.with_slot(index, |conn, cx| {
             if conn.stage != Stage::Kicked {
-                conn.put(frame, cx);
+                conn.write_frame(frame, cx);
             }
             if after_ms == 0 {
-                return Err(End::after_flush(CloseReason::Kicked));
+                return Err(CloseRequest::after_flush(CloseReason::Kicked));
             }
-            conn.kick(close_ms, cx.metrics);
+            conn.mark_kicked(close_ms, cx.metrics);
             Ok(())
         });
-        if worked && after_ms > 0 {
+        if handled && after_ms > 0 {
             self.insert_timer(index, close_ms);
         }
     }
 
-    fn feed_starved(&mut self) {
-        for key in std::mem::take(&mut self.workspace.starved) {
+    fn resume_blocked(&mut self) {
+        for key in std::mem::take(&mut self.state.blocked_conns) {
             let index = key.slot as usize;
             if let Some(slot) = self.slots.get_mut(index).filter(|s| s.generation == key.generation) {
                 // The connection was removed from the list of waiting connections. If it still has to wait, it is added again.
-                slot.conn.starved = false;
-                if !self.work(index, Conn::go_on) {
-                    self.after_work(index);
+                slot.conn.awaits_resume = false;
+                if !self.with_slot(index, Conn::resume) {
+                    self.mark_dirty(index);
                 }
             }
         }
@@ -149,27 +149,27 @@ impl Reactor {
     /// Stops accepting connections and SENDs. Clients that are already accepted may finish their login, so that they see no failed login before they
     /// reconnect. A client that has sent nothing yet is closed soon.
     fn on_quiesce(&mut self) -> io::Result<()> {
-        self.workspace.quiesced = true;
-        let settings = &self.common.settings;
+        self.state.quiesced = true;
+        let settings = &self.deps.settings;
         let silent: Vec<(usize, u64)> =
-            self.slots.iter_mut().filter_map(|(index, slot)| Some((index, slot.conn.hurry(settings)?))).collect();
+            self.slots.iter_mut().filter_map(|(index, slot)| Some((index, slot.conn.shorten_deadline(settings)?))).collect();
         for (index, due_ms) in silent {
-            if due_ms <= self.workspace.now_ms {
-                self.end(index, End::at_once(CloseReason::Stopping));
+            if due_ms <= self.state.now_ms {
+                self.close_conn(index, CloseRequest::immediate(CloseReason::Stopping));
             } else {
                 self.insert_timer(index, due_ms);
             }
         }
-        self.feed_starved();
+        self.resume_blocked();
         self.cancel_accepts()
     }
 
     fn on_drain(&mut self) -> io::Result<()> {
         self.draining = true;
         // A client that has not sent anything has no output to flush.
-        let all: Vec<(usize, bool)> = self.slots.iter().map(|(index, slot)| (index, !slot.conn.is_silent())).collect();
-        for (index, flush) in all {
-            self.end(index, End { reason: CloseReason::Stopping, flush });
+        let slots: Vec<(usize, bool)> = self.slots.iter().map(|(index, slot)| (index, !slot.conn.is_silent())).collect();
+        for (index, flush) in slots {
+            self.close_conn(index, CloseRequest { reason: CloseReason::Stopping, flush });
         }
         self.cancel_accepts()
     }

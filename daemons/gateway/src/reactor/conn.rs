@@ -1,7 +1,7 @@
-//! State machine of one connection. It takes received bytes and answers from workers, and produces events and output. It uses no socket and no clock.
+//! State machine of one connection. It takes received bytes and responses from workers, and produces events and output. It uses no socket and no clock.
 //!
 //! The protocol layers have their own modules: [`super::stream`] (PROXY header, TLS, HTTP upgrade, WebSocket), [`super::frames`] (binary protocol)
-//! and [`super::json`] (JSON-RPC). This module has what they share: the stage, the limits and the answers.
+//! and [`super::json_rpc`] (JSON-RPC). This module has what they share: the stage, the limits and the responses.
 //!
 //! A frame that cannot be processed yet is *parked*: it is buffered as it was received.
 //!
@@ -16,14 +16,14 @@ use wk_types::{Bucket, Reason};
 use wk_wire::jsonrpc::{Dialect, Id, Splitter};
 use wk_wire::{Connect, Recvack, SendRef, Version, ids};
 
-use super::ids::Ids;
-use super::tls::{Secure, Tls};
+use super::message_ids::MessageIds;
+use super::tls::{Tls, TlsConfigs};
 use super::ws::{self, Opcode};
-use crate::answers::refusal;
 use crate::config::Settings;
-use crate::exchange::{At, CloseReason, Event, Login, SendEvent, Sent, Shared, Transport};
-use crate::limits::{PARKED_BEFORE_LOGIN_BYTES_MAX, RECVS_OPEN_MAX};
+use crate::limits::{PARKED_BEFORE_LOGIN_BYTES_MAX, UNACKED_RECVS_MAX};
+use crate::messages::{CloseReason, ConnLocation, Event, Login, PendingSend, SendEvent, SharedState, Transport};
 use crate::metrics::Metrics;
+use crate::responses::refusal;
 use crate::traffic::Traffic;
 
 mod handover;
@@ -38,9 +38,9 @@ pub(super) enum Stage {
     /// Waits for the first byte of the client protocol, which shows whether it is binary or JSON-RPC.
     Detect,
     /// Waits for the CONNECT.
-    Login,
+    AwaitingConnect,
     /// The hub has the CONNECT. Later frames are parked until the CONNACK.
-    Waiting,
+    AwaitingConnack,
     /// Authenticated.
     Open,
     /// Authenticated, but being kicked: SENDs are ignored.
@@ -51,56 +51,56 @@ pub(super) enum Stage {
 
 /// Whether the hub knows a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum Registration {
     /// Unknown to the hub: the client has not sent its CONNECT yet, or the end of the connection was already reported.
-    New,
+    Unregistered,
     /// Unknown to the hub. Its login will be refused, because the gateway has no free file descriptors for clients.
-    NoRoom,
+    OverFdLimit,
     /// The hub has the CONNECT, so the end of the connection must be reported to it.
-    Known,
+    Registered,
 }
 
 /// Why and how a connection is closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct End {
+pub(super) struct CloseRequest {
     pub(super) reason: CloseReason,
     /// True: send the pending output, half-close the socket, and wait for the peer to close. False: close at once.
     pub(super) flush: bool,
 }
 
-impl End {
+impl CloseRequest {
     pub(super) const MALFORMED: Self = Self { reason: CloseReason::Malformed, flush: false };
     /// TLS error. The output is flushed, so that the client gets the TLS alert, if there is one.
-    pub(super) const TLS: Self = Self { reason: CloseReason::Tls, flush: true };
+    pub(super) const TLS: Self = Self { reason: CloseReason::TlsError, flush: true };
 
     pub(super) const fn after_flush(reason: CloseReason) -> Self {
         Self { reason, flush: true }
     }
 
-    pub(super) const fn at_once(reason: CloseReason) -> Self {
+    pub(super) const fn immediate(reason: CloseReason) -> Self {
         Self { reason, flush: false }
     }
 }
 
 /// Context for handling one connection. `out` belongs to the connection; all other fields are borrowed from the reactor.
-pub(super) struct Cx<'a> {
+pub(super) struct ConnContext<'a> {
     /// Output of this connection, ready for its socket.
     pub(super) out: &'a mut Vec<u8>,
     pub(super) events: &'a mut Vec<Event>,
     pub(super) encoder: &'a mut Encoder,
-    pub(super) ids: &'a mut Ids,
+    pub(super) ids: &'a mut MessageIds,
     pub(super) settings: &'a Settings,
-    pub(super) shared: &'a Shared,
+    pub(super) shared: &'a SharedState,
     pub(super) metrics: &'a Metrics,
     /// Scratch buffers: `scratch` for encoding a frame, `unmasked` for a decoded WebSocket payload.
     pub(super) scratch: &'a mut Vec<u8>,
     pub(super) unmasked: &'a mut Vec<u8>,
     /// Buffer for TLS records that are being decrypted.
-    pub(super) records: &'a mut Vec<u8>,
+    pub(super) tls_buf: &'a mut Vec<u8>,
     /// Settings of the listeners with TLS.
-    pub(super) secure: Option<&'a Secure>,
+    pub(super) tls_configs: Option<&'a TlsConfigs>,
     /// Number of TLS handshake steps that the reactor may still do in this round.
-    pub(super) handshakes: &'a mut u32,
+    pub(super) handshake_budget: &'a mut u32,
     pub(super) now_ms: u64,
     pub(super) now_us: u64,
     /// The gateway is stopping: no more SENDs are passed to workers.
@@ -109,23 +109,23 @@ pub(super) struct Cx<'a> {
 
 /// SENDs that are held back, as they were received.
 #[derive(Debug, Default)]
-pub(super) struct Parked {
+pub(super) struct ParkedFrames {
     pub(super) bytes: Vec<u8>,
     /// Offset in `bytes` of the first SEND that is still held back.
-    pub(super) at: usize,
+    pub(super) offset: usize,
 }
 
 /// State machine of a connection.
 #[derive(Debug)]
 pub(super) struct Conn {
-    pub(super) at: At,
+    pub(super) location: ConnLocation,
     pub(super) stage: Stage,
-    pub(super) listener: Transport,
+    pub(super) transport: Transport,
     pub(super) json: bool,
-    pub(super) standing: Standing,
-    /// True while the connection waits for [`crate::exchange::Command::Resume`]. The causes are a lack of message ids, a full link, or a TLS
-    /// handshake that is delayed by a handover to a new gateway program.
-    pub(super) starved: bool,
+    pub(super) registration: Registration,
+    /// True while the connection waits for [`crate::messages::Command::Resume`]. The causes are a lack of message ids, a full link, or a TLS
+    /// handshake that is delayed by a reexec to a new gateway program.
+    pub(super) awaits_resume: bool,
     pub(super) version: Version,
     pub(super) dialect: Dialect,
     pub(super) bucket: Bucket,
@@ -136,7 +136,7 @@ pub(super) struct Conn {
     /// TLS session, once its first record has arrived. Temporarily `None` while records are being decrypted.
     pub(super) tls: Option<Box<Tls>>,
     /// A step of the TLS handshake was postponed to the next round.
-    pub(super) put_off: bool,
+    pub(super) handshake_deferred: bool,
     /// The upgrade to WebSocket is done.
     pub(super) is_ws: bool,
     /// WebSocket decoder, once the upgrade is done. Temporarily `None` while it is in use.
@@ -145,68 +145,68 @@ pub(super) struct Conn {
     pub(super) splitter: Option<Box<Splitter>>,
     /// Received bytes of an incomplete header, frame or JSON text.
     pub(super) input: Vec<u8>,
-    pub(super) parked: Option<Box<Parked>>,
-    sends_open: u32,
-    sends_open_bytes: u32,
-    /// Number of RECVs that are written and not acknowledged, capped at [`RECVS_OPEN_MAX`]. A RECVACK is passed to the push worker only if this is
+    pub(super) parked: Option<Box<ParkedFrames>>,
+    pending_sends: u32,
+    pending_send_bytes: u32,
+    /// Number of RECVs that are written and not acknowledged, capped at [`UNACKED_RECVS_MAX`]. A RECVACK is passed to the push worker only if this is
     /// above 0.
-    recvs_open: u16,
+    unacked_recvs: u16,
     /// Number of unanswered SUBs and UNSUBs.
-    pub(super) subs_open: u16,
+    pub(super) pending_subs: u16,
     /// Traffic since the login.
     pub(super) traffic: Traffic,
     pub(super) accepted_ms: u64,
     /// Time when the client last sent something. PONGs that answer the gateway's PINGs do not count. Unit: monotonic ms.
-    pub(super) active_ms: u64,
+    pub(super) last_active_ms: u64,
     /// Time when the gateway last sent a WebSocket PING; 0: never. Unit: monotonic ms.
-    pub(super) pinged_ms: u64,
+    pub(super) last_ping_ms: u64,
     /// The client has not answered the last WebSocket PING yet.
-    pub(super) ping_open: bool,
+    pub(super) awaits_pong: bool,
     /// Deadline for closing the connection; 0: none. Set for a kick, for a connection that is ending, and for a client that has sent nothing when the
     /// gateway stops. Unit: monotonic ms.
-    pub(super) close_ms: u64,
+    pub(super) close_deadline_ms: u64,
 }
 
 impl Conn {
-    pub(super) fn new(at: At, listener: Transport, peer: SocketAddr, settings: &Settings, now_ms: u64) -> Self {
+    pub(super) fn new(location: ConnLocation, transport: Transport, peer: SocketAddr, settings: &Settings, now_ms: u64) -> Self {
         use wk_wire::detect::ProxyMode;
-        let proxy = match settings.proxy {
+        let expects_proxy = match settings.proxy_mode {
             ProxyMode::Off => false,
-            ProxyMode::Auto => settings.trusts(peer.ip()),
+            ProxyMode::Auto => settings.is_trusted_proxy(peer.ip()),
             // The connection is closed at its first bytes if it has no PROXY header, or if its peer is not trusted.
             ProxyMode::Required => true,
         };
         let mut conn = Self {
-            at,
+            location,
             stage: Stage::Start,
-            listener,
+            transport,
             json: false,
-            standing: Standing::New,
-            starved: false,
+            registration: Registration::Unregistered,
+            awaits_resume: false,
             version: Version::default(),
             dialect: Dialect::Camel,
             bucket: Bucket::default(),
             uid: Box::default(),
             peer,
             tls: None,
-            put_off: false,
+            handshake_deferred: false,
             is_ws: false,
             ws: None,
             splitter: None,
             input: Vec::new(),
             parked: None,
-            sends_open: 0,
-            sends_open_bytes: 0,
-            recvs_open: 0,
-            subs_open: 0,
+            pending_sends: 0,
+            pending_send_bytes: 0,
+            unacked_recvs: 0,
+            pending_subs: 0,
             traffic: Traffic::default(),
             accepted_ms: now_ms,
-            active_ms: now_ms,
-            pinged_ms: 0,
-            ping_open: false,
-            close_ms: 0,
+            last_active_ms: now_ms,
+            last_ping_ms: 0,
+            awaits_pong: false,
+            close_deadline_ms: 0,
         };
-        if !proxy {
+        if !expects_proxy {
             conn.skip_proxy();
         }
         conn
@@ -214,43 +214,51 @@ impl Conn {
 
     /// Sets the stage that follows a PROXY header.
     pub(super) fn skip_proxy(&mut self) {
-        self.stage = if self.listener.is_ws() { Stage::Upgrade } else { Stage::Detect };
+        self.stage = if self.transport.is_ws() { Stage::Upgrade } else { Stage::Detect };
     }
 
     /// False while the connection has too much unprocessed input. The reactor then stops reading from it.
     pub(super) fn wants_read(&self, settings: &Settings) -> bool {
         match self.stage {
-            Stage::Waiting => self.parked_bytes() + self.input.len() < PARKED_BEFORE_LOGIN_BYTES_MAX,
+            Stage::AwaitingConnack => self.parked_bytes() + self.input.len() < PARKED_BEFORE_LOGIN_BYTES_MAX,
             Stage::Ended => true,
             _ => self.parked_bytes() < settings.parked_bytes_max,
         }
     }
 
     /// Memory for received bytes that are not processed yet. Unit: bytes.
-    pub(super) fn held_input(&self) -> usize {
+    pub(super) fn buffered_input_bytes(&self) -> usize {
         self.input.capacity() + self.parked.as_ref().map_or(0, |parked| parked.bytes.capacity())
     }
 
     pub(super) fn parked_bytes(&self) -> usize {
-        self.parked.as_ref().map_or(0, |p| p.bytes.len() - p.at)
+        self.parked.as_ref().map_or(0, |p| p.bytes.len() - p.offset)
     }
 
     /// Handles a parsed CONNECT.
-    pub(super) fn login(&mut self, connect: Connect, id: Option<Id>, dialect: Dialect, len: usize, cx: &mut Cx<'_>) -> Result<(), End> {
+    pub(super) fn on_connect(
+        &mut self,
+        connect: Connect,
+        id: Option<Id>,
+        dialect: Dialect,
+        len: usize,
+        cx: &mut ConnContext<'_>,
+    ) -> Result<(), CloseRequest> {
         cx.metrics.connect.add(len);
         self.version = Version::negotiate(connect.version);
         self.dialect = dialect;
-        let refused = if self.standing == Standing::NoRoom { Some((Reason::SYSTEM_ERROR, CloseReason::Full)) } else { None };
-        if let Some((reason, why)) = refused.or_else(|| Some((ids::check_connect(&connect).err()?, CloseReason::Refused))) {
-            self.refuse(&connect, id.as_ref(), reason, cx);
-            return Err(End::after_flush(why));
+        let over_limit =
+            if self.registration == Registration::OverFdLimit { Some((Reason::SYSTEM_ERROR, CloseReason::FdLimit)) } else { None };
+        if let Some((reason, close_reason)) = over_limit.or_else(|| Some((ids::check_connect(&connect).err()?, CloseReason::Refused))) {
+            self.refuse_login(&connect, id.as_ref(), reason, cx);
+            return Err(CloseRequest::after_flush(close_reason));
         }
         self.uid = connect.uid.as_str().into();
-        self.bucket = Bucket::of(&self.uid);
-        self.stage = Stage::Waiting;
-        self.standing = Standing::Known;
+        self.bucket = Bucket::for_key(&self.uid);
+        self.stage = Stage::AwaitingConnack;
+        self.registration = Registration::Registered;
         cx.events.push(Event::Login(Box::new(Login {
-            at: self.at,
+            location: self.location,
             connect,
             version: self.version,
             json: self.json,
@@ -264,47 +272,47 @@ impl Conn {
     }
 
     /// Writes a CONNACK that refuses the login.
-    fn refuse(&mut self, connect: &Connect, id: Option<&Id>, reason: Reason, cx: &mut Cx<'_>) {
+    fn refuse_login(&mut self, connect: &Connect, id: Option<&Id>, reason: Reason, cx: &mut ConnContext<'_>) {
         let time_diff = wk_rpc::clock::unix_ms().saturating_sub(connect.client_timestamp);
         let frame = refusal(self.json, self.version, id, reason, time_diff, cx.settings);
         cx.metrics.connack.add(frame.len());
-        self.put(&frame, cx);
+        self.write_frame(&frame, cx);
     }
 
     /// Marks the connection as logged in after its CONNACK was written, and handles the frames that were parked during the login.
-    pub(super) fn open(&mut self, cx: &mut Cx<'_>) -> Result<(), End> {
+    pub(super) fn complete_login(&mut self, cx: &mut ConnContext<'_>) -> Result<(), CloseRequest> {
         self.stage = Stage::Open;
         self.traffic = Traffic::AFTER_LOGIN;
         match self.parked.take() {
-            Some(parked) if self.json => self.json_texts(parked.bytes.get(parked.at..).unwrap_or_default(), cx),
-            Some(parked) => self.binary_frames(parked.bytes.get(parked.at..).unwrap_or_default(), cx).map(drop),
+            Some(parked) if self.json => self.handle_parked_json(parked.bytes.get(parked.offset..).unwrap_or_default(), cx),
+            Some(parked) => self.handle_binary_frames(parked.bytes.get(parked.offset..).unwrap_or_default(), cx).map(drop),
             None => Ok(()),
         }
     }
 
     /// Removes an answered SEND from the counts of unanswered SENDs, then passes on parked SENDs.
-    pub(super) fn release(&mut self, cost: u32, cx: &mut Cx<'_>) -> Result<(), End> {
-        debug_assert!(self.sends_open > 0, "an answer belongs to an open send");
-        self.sends_open = self.sends_open.saturating_sub(1);
-        self.sends_open_bytes = self.sends_open_bytes.saturating_sub(cost);
+    pub(super) fn complete_send(&mut self, size_bytes: u32, cx: &mut ConnContext<'_>) -> Result<(), CloseRequest> {
+        debug_assert!(self.pending_sends > 0, "an answer belongs to an open send");
+        self.pending_sends = self.pending_sends.saturating_sub(1);
+        self.pending_send_bytes = self.pending_send_bytes.saturating_sub(size_bytes);
         self.unpark(cx)
     }
 
     /// Passes on parked SENDs, as far as the limits allow.
-    pub(super) fn unpark(&mut self, cx: &mut Cx<'_>) -> Result<(), End> {
-        self.starved = false;
+    pub(super) fn unpark(&mut self, cx: &mut ConnContext<'_>) -> Result<(), CloseRequest> {
+        self.awaits_resume = false;
         let Some(mut parked) = self.parked.take_if(|_| matches!(self.stage, Stage::Open | Stage::Ended)) else { return Ok(()) };
-        while let Some(rest) = parked.bytes.get(parked.at..).filter(|rest| !rest.is_empty()) {
-            let taken = if self.json { self.unpark_text(rest, cx)? } else { self.unpark_frame(rest, cx)? };
-            if taken == 0 {
+        while let Some(rest) = parked.bytes.get(parked.offset..).filter(|rest| !rest.is_empty()) {
+            let consumed = if self.json { self.unpark_json(rest, cx)? } else { self.unpark_frame(rest, cx)? };
+            if consumed == 0 {
                 break;
             }
-            parked.at += taken;
+            parked.offset += consumed;
         }
-        if parked.at < parked.bytes.len() {
-            if parked.at > parked.bytes.len() / 2 {
-                parked.bytes.drain(..parked.at);
-                parked.at = 0;
+        if parked.offset < parked.bytes.len() {
+            if parked.offset > parked.bytes.len() / 2 {
+                parked.bytes.drain(..parked.offset);
+                parked.offset = 0;
             }
             self.parked = Some(parked);
         }
@@ -316,27 +324,27 @@ impl Conn {
         self.parked.get_or_insert_default().bytes.extend_from_slice(raw);
     }
 
-    /// True when a SEND of `cost` bytes may be passed to a worker now. The limits for unanswered SENDs do not apply to an ended connection: it gets
-    /// no more answers, so its counts would never decrease.
-    pub(super) fn may_send(&mut self, cost: usize, cx: &Cx<'_>) -> bool {
-        let room = self.sends_open < cx.settings.sends_open_max;
-        let bytes = cost.saturating_add(self.sends_open_bytes as usize) <= cx.settings.sends_open_bytes_max as usize;
-        if self.stage != Stage::Ended && !(room && (bytes || self.sends_open == 0)) {
+    /// True when a SEND of `size_bytes` bytes may be passed to a worker now. The limits for unanswered SENDs do not apply to an ended connection: it gets
+    /// no more responses, so its counts would never decrease.
+    pub(super) fn can_send(&mut self, size_bytes: usize, cx: &ConnContext<'_>) -> bool {
+        let count_fits = self.pending_sends < cx.settings.pending_sends_max;
+        let bytes_fit = size_bytes.saturating_add(self.pending_send_bytes as usize) <= cx.settings.pending_send_bytes_max as usize;
+        if self.stage != Stage::Ended && !(count_fits && (bytes_fit || self.pending_sends == 0)) {
             return false;
         }
-        let held = cx.quiesced || cx.shared.hold.load(Ordering::Relaxed) || cx.ids.is_empty();
-        if held && !self.starved {
-            self.starved = true;
-            cx.metrics.sends_starved.inc();
+        let is_blocked = cx.quiesced || cx.shared.hold_sends.load(Ordering::Relaxed) || cx.ids.is_exhausted();
+        if is_blocked && !self.awaits_resume {
+            self.awaits_resume = true;
+            cx.metrics.sends_blocked.inc();
         }
-        !held
+        !is_blocked
     }
 
-    /// Passes on a SEND. The caller has checked [`Conn::may_send`].
-    pub(super) fn send(&mut self, send: &SendRef<'_>, id: Option<Id>, cost: usize, cx: &mut Cx<'_>) {
+    /// Passes on a SEND. The caller has checked [`Conn::can_send`].
+    pub(super) fn forward_send(&mut self, send: &SendRef<'_>, id: Option<Id>, size_bytes: usize, cx: &mut ConnContext<'_>) {
         let Some(message_id) = cx.ids.take() else { return };
         let body: Bytes = cx.encoder.encode(&item::Send {
-            conn: self.at.conn,
+            conn: self.location.conn,
             message_id,
             accepted_ms: cx.now_ms,
             flags: send.flags.get(),
@@ -352,66 +360,74 @@ impl Conn {
             msg_key: send.msg_key,
             payload: send.payload,
         });
-        cx.metrics.send.add(cost);
-        self.traffic.received.message(cost);
-        let cost = u32::try_from(cost).unwrap_or(u32::MAX);
-        self.sends_open += 1;
-        self.sends_open_bytes = self.sends_open_bytes.saturating_add(cost);
-        let sent =
-            Sent { at: self.at, client_seq: send.client_seq, flags: send.flags, id: id.map(Box::new), cost, accepted_us: cx.now_us, body };
-        cx.events.push(Event::Send(SendEvent { bucket: self.bucket, message_id, accepted_ms: cx.now_ms, sent }));
+        cx.metrics.send.add(size_bytes);
+        self.traffic.received.record_message(size_bytes);
+        let size_bytes = u32::try_from(size_bytes).unwrap_or(u32::MAX);
+        self.pending_sends += 1;
+        self.pending_send_bytes = self.pending_send_bytes.saturating_add(size_bytes);
+        let pending = PendingSend {
+            location: self.location,
+            client_seq: send.client_seq,
+            flags: send.flags,
+            id: id.map(Box::new),
+            size_bytes,
+            accepted_us: cx.now_us,
+            body,
+        };
+        cx.events.push(Event::Send(SendEvent { bucket: self.bucket, message_id, accepted_ms: cx.now_ms, pending }));
     }
 
     /// Writes a RECV, and allows one more RECVACK.
-    pub(super) fn recv(&mut self, frame: &[u8], cx: &mut Cx<'_>) {
-        self.recvs_open = (self.recvs_open + 1).min(RECVS_OPEN_MAX);
-        self.traffic.sent.message(frame.len());
-        put_framed(cx.out, self.is_ws, self.json, frame);
+    pub(super) fn write_recv(&mut self, frame: &[u8], cx: &mut ConnContext<'_>) {
+        self.unacked_recvs = (self.unacked_recvs + 1).min(UNACKED_RECVS_MAX);
+        self.traffic.sent.record_message(frame.len());
+        append_frame(cx.out, self.is_ws, self.json, frame);
     }
 
     /// Handles a RECVACK. If the client sends more RECVACKs than it has got RECVs, the extra ones are ignored (client.md §8.7).
-    pub(super) fn recvack(&mut self, ack: &Recvack, len: usize, cx: &mut Cx<'_>) {
-        let Some(left) = self.recvs_open.checked_sub(1) else { return cx.metrics.recvacks_ignored.inc() };
-        self.recvs_open = left;
+    pub(super) fn on_recvack(&mut self, ack: &Recvack, len: usize, cx: &mut ConnContext<'_>) {
+        let Some(remaining) = self.unacked_recvs.checked_sub(1) else { return cx.metrics.recvacks_ignored.inc() };
+        self.unacked_recvs = remaining;
         cx.metrics.recvack.add(len);
-        let receipt = Receipt { conn: self.at.conn, message_id: ack.message_id, message_seq: ack.message_seq };
+        let receipt = Receipt { conn: self.location.conn, message_id: ack.message_id, message_seq: ack.message_seq };
         cx.events.push(Event::Recvack(self.bucket, receipt));
     }
 
     /// Writes one binary frame or JSON text. On a WebSocket, each one is sent as a separate message.
-    pub(super) fn put(&mut self, frame: &[u8], cx: &mut Cx<'_>) {
+    pub(super) fn write_frame(&mut self, frame: &[u8], cx: &mut ConnContext<'_>) {
         if !frame.is_empty() {
-            self.traffic.sent.packet(frame.len());
+            self.traffic.sent.record_packet(frame.len());
         }
-        put_framed(cx.out, self.is_ws, self.json, frame);
+        append_frame(cx.out, self.is_ws, self.json, frame);
     }
 
-    /// Writes the frame that `write` encodes into the scratch buffer. Otherwise the same as [`Conn::put`].
-    pub(super) fn put_with(&mut self, cx: &mut Cx<'_>, write: impl FnOnce(&mut Vec<u8>)) {
+    /// Writes the frame that `write` encodes into the scratch buffer. Otherwise the same as [`Conn::write_frame`].
+    pub(super) fn write_frame_with(&mut self, cx: &mut ConnContext<'_>, write: impl FnOnce(&mut Vec<u8>)) {
         cx.scratch.clear();
         write(cx.scratch);
-        self.traffic.sent.packet(cx.scratch.len());
-        put_framed(cx.out, self.is_ws, self.json, cx.scratch);
+        self.traffic.sent.record_packet(cx.scratch.len());
+        append_frame(cx.out, self.is_ws, self.json, cx.scratch);
     }
 
     /// True when the hub knows the connection, so that its end must be reported.
-    pub(super) fn is_known(&self) -> bool {
-        self.standing == Standing::Known
+    pub(super) fn is_registered(&self) -> bool {
+        self.registration == Registration::Registered
     }
 
     /// Marks the connection as ended, and frees its input buffers. Parked SENDs of a logged-in client are kept, and are still passed to the workers.
-    pub(super) fn end(&mut self, close_ms: u64) {
+    pub(super) fn mark_ended(&mut self, close_deadline_ms: u64) {
         self.parked.take_if(|_| self.stage != Stage::Open);
         self.stage = Stage::Ended;
-        self.close_ms = close_ms;
+        self.close_deadline_ms = close_deadline_ms;
         self.input = Vec::new();
         self.splitter = None;
-        self.put_off = false;
+        self.handshake_deferred = false;
     }
 
-    /// Marks the connection as kicked, to be closed at `close_ms`. After several kicks, the earliest time applies.
-    pub(super) fn kick(&mut self, close_ms: u64, metrics: &Metrics) {
-        self.close_ms = if self.stage == Stage::Kicked { close_ms.min(self.close_ms) } else { close_ms };
+    /// Marks the connection as kicked, to be closed at `close_deadline_ms`. After several kicks, the earliest time applies.
+    pub(super) fn mark_kicked(&mut self, close_deadline_ms: u64, metrics: &Metrics) {
+        self.close_deadline_ms =
+            if self.stage == Stage::Kicked { close_deadline_ms.min(self.close_deadline_ms) } else { close_deadline_ms };
         self.stage = Stage::Kicked;
         if self.parked.take().is_some() {
             metrics.sends_ignored.inc();
@@ -420,12 +436,12 @@ impl Conn {
 }
 
 /// Appends a frame to `out`. If `ws` is true, a WebSocket header is written before it.
-pub(super) fn put_framed(out: &mut Vec<u8>, ws: bool, json: bool, frame: &[u8]) {
+pub(super) fn append_frame(out: &mut Vec<u8>, ws: bool, json: bool, frame: &[u8]) {
     if frame.is_empty() {
         return;
     }
     if ws {
-        ws::put_head(out, if json { Opcode::Text } else { Opcode::Binary }, frame.len());
+        ws::write_header(out, if json { Opcode::Text } else { Opcode::Binary }, frame.len());
     }
     out.extend_from_slice(frame);
 }

@@ -11,7 +11,7 @@ use crate::limits::{RECEIVE_BUFFER_BYTES, RECEIVE_BUFFERS, RING_COMPLETIONS, RIN
 
 /// Sizes of the queues and buffers of a driver.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Options {
+pub(super) struct DriverOptions {
     /// Size of io_uring's submission queue; a power of two.
     pub(super) entries: u32,
     /// Size of io_uring's completion queue; a power of two.
@@ -22,26 +22,26 @@ pub(super) struct Options {
     pub(super) buffer_bytes: usize,
 }
 
-impl Options {
-    /// Returns the sizes for a reactor. `receives` is false for a reactor that only accepts connections.
-    pub(super) fn of(receives: bool) -> Self {
-        let buffers = if receives { RECEIVE_BUFFERS } else { 0 };
+impl DriverOptions {
+    /// Returns the sizes for a reactor. `can_receive` is false for a reactor that only accepts connections.
+    pub(super) fn new(can_receive: bool) -> Self {
+        let buffers = if can_receive { RECEIVE_BUFFERS } else { 0 };
         Self { entries: RING_ENTRIES, completions: RING_COMPLETIONS, buffers, buffer_bytes: RECEIVE_BUFFER_BYTES }
     }
 }
 
 /// Drivers that can serve sockets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum DriverKind {
     /// io_uring: requests and completions pass through rings that are shared with the kernel.
     IoUring,
     /// epoll: waits until sockets are ready, then makes a system call for each accept, receive and send.
     Epoll,
 }
 
-impl Kind {
+impl DriverKind {
     /// Creates a driver for the calling thread, which must be the one that uses it.
-    pub(super) fn driver(self, options: Options) -> Result<Box<dyn Driver>, DriverError> {
+    pub(super) fn create_driver(self, options: DriverOptions) -> Result<Box<dyn Driver>, DriverError> {
         Ok(match self {
             Self::IoUring => Box::new(Uring::new(options)?),
             Self::Epoll => Box::new(Epoll::new(options).map_err(DriverError::Epoll)?),
@@ -49,7 +49,7 @@ impl Kind {
     }
 }
 
-impl std::fmt::Display for Kind {
+impl std::fmt::Display for DriverKind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::IoUring => "io_uring",
@@ -70,9 +70,9 @@ pub enum DriverError {
 }
 
 /// Callback that returns the socket of the request with this token; `None`: it is closed.
-pub(super) type Sockets<'a> = dyn Fn(u64) -> Option<BorrowedFd<'a>> + 'a;
+pub(super) type SocketLookup<'a> = dyn Fn(u64) -> Option<BorrowedFd<'a>> + 'a;
 
-/// Makes I/O requests to the kernel. Each request is identified by a token, and completes in a later [`Driver::enter`]. A descriptor must stay open
+/// Makes I/O requests to the kernel. Each request is identified by a token, and completes in a later [`Driver::submit_and_wait`]. A descriptor must stay open
 /// until the last completion of its requests. An error from a method means that the driver itself has failed. Errors of sockets are reported in
 /// completions.
 pub(super) trait Driver {
@@ -82,27 +82,27 @@ pub(super) trait Driver {
     /// Starts a request that receives into the shared buffers until it is cancelled or fails, or until no buffer is free.
     fn receive(&mut self, socket: BorrowedFd<'_>, token: u64) -> io::Result<()>;
 
-    /// Starts to send `bytes[from..]`. The send may be partial. After its completion, [`Driver::sent`] with the same `slot` returns the buffer.
-    fn send(&mut self, socket: BorrowedFd<'_>, slot: usize, bytes: Vec<u8>, from: usize, token: u64) -> io::Result<()>;
+    /// Starts to send `bytes[from..]`. The send may be partial. After its completion, [`Driver::take_send_buffer`] with the same `slot` returns the buffer.
+    fn send(&mut self, socket: BorrowedFd<'_>, slot: usize, bytes: Vec<u8>, offset: usize, token: u64) -> io::Result<()>;
 
     /// Returns the buffer of a send that has completed.
-    fn sent(&mut self, slot: usize) -> Vec<u8>;
+    fn take_send_buffer(&mut self, slot: usize) -> Vec<u8>;
 
     /// Starts a request that completes when another thread writes to this eventfd. Only one such request may be active.
-    fn read_event(&mut self, event: BorrowedFd<'_>, token: u64) -> io::Result<()>;
+    fn arm_wakeup(&mut self, wake_fd: BorrowedFd<'_>, token: u64) -> io::Result<()>;
 
-    /// Notes that the request of [`Driver::read_event`] has completed.
-    fn event_read(&mut self);
+    /// Notes that the request of [`Driver::arm_wakeup`] has completed.
+    fn on_wakeup(&mut self);
 
     /// Cancels the request with the token `target`. That request still gets a completion. `token` identifies the cancel request itself.
     fn cancel(&mut self, fd: BorrowedFd<'_>, target: u64, token: u64) -> io::Result<()>;
 
-    /// Submits the queued requests, waits for a completion or until `wait` has passed, and appends the completions to `out`.
-    fn enter(&mut self, wait: Option<Duration>, sockets: &Sockets<'_>, out: &mut Vec<Completion>) -> io::Result<()>;
+    /// Submits the queued requests, waits for a completion or until `timeout` has passed, and appends the completions to `out`.
+    fn submit_and_wait(&mut self, timeout: Option<Duration>, sockets: &SocketLookup<'_>, out: &mut Vec<Completion>) -> io::Result<()>;
 
-    /// Returns the first `len` bytes of a receive buffer. `buffer` must come from a completion of the last [`Driver::enter`].
-    fn received(&self, buffer: u16, len: usize) -> &[u8];
+    /// Returns the first `len` bytes of a receive buffer. `buffer` must come from a completion of the last [`Driver::submit_and_wait`].
+    fn received_bytes(&self, buffer: u16, len: usize) -> &[u8];
 
-    /// Releases a receive buffer for reuse. `&mut self` guarantees that no slice from [`Driver::received`] still exists.
-    fn recycle(&mut self, buffer: u16);
+    /// Releases a receive buffer for reuse. `&mut self` guarantees that no slice from [`Driver::received_bytes`] still exists.
+    fn recycle_buffer(&mut self, buffer: u16);
 }

@@ -1,8 +1,8 @@
 //! Handover of connections to a new gateway program in the same process. The reactors of the old program serialize the connections, and the reactors
 //! of the new program restore them.
 //!
-//! First each reactor cancels all its requests to the kernel ([`Reactors::stand_still`]). It processes the bytes that it has already received; later
-//! bytes stay in the sockets. Then the reactor blocks until the program is replaced, or until the handover is aborted.
+//! First each reactor cancels all its requests to the kernel ([`Reactors::freeze`]). It processes the bytes that it has already received; later
+//! bytes stay in the sockets. Then the reactor blocks until the program is replaced, or until the reexec is aborted.
 
 use std::collections::HashMap;
 use std::io;
@@ -14,183 +14,186 @@ use rustix::io::FdFlags;
 use wk_proto::gateway::v1 as pb;
 use wk_types::ConnId;
 
-use super::conn::{Conn, End, Stage, Standing};
-use super::run::Reactor;
-use super::slot::{Ending, GENERATION_MASK, Key, Receive, Slot, Target};
-use super::{Reactors, peer_of};
-use crate::exchange::{At, CloseReason, Command};
+use super::conn::{CloseRequest, Conn, Registration, Stage};
+use super::event_loop::Reactor;
+use super::slot::{CloseState, GENERATION_MASK, IoOp, ReceiveState, Slot, SlotKey};
+use super::{Reactors, peer_addr};
 use crate::limits::HANDOVER_BYTES_MAX;
-use crate::session::Places;
+use crate::messages::{CloseReason, Command, ConnLocation};
+use crate::session::ConnLocations;
 
 /// Timeout of a single wait for the completions of cancelled requests.
-const LOOK: Duration = Duration::from_millis(10);
+const CANCEL_POLL_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// Request to a reactor to stop, and to serialize its connections.
 #[derive(Debug)]
-pub struct Halt {
+pub struct FreezeRequest {
     /// The reactor reports here that it has stopped. The value is the size of its buffered input and output. Unit: bytes.
-    rests: SyncSender<usize>,
-    /// Delivers a message when all reactors have stopped. No client is disconnected for the handover before that. If the channel closes, the handover
+    stopped_tx: SyncSender<usize>,
+    /// Delivers a message when all reactors have stopped. No client is disconnected for the reexec before that. If the channel closes, the reexec
     /// was aborted.
-    all_rest: Receiver<()>,
-    tell: SyncSender<Stood>,
-    /// Closes when the handover is aborted and the reactor must resume.
-    go_on: Receiver<()>,
+    all_stopped_rx: Receiver<()>,
+    state_tx: SyncSender<PackedConns>,
+    /// Closes when the reexec is aborted and the reactor must resume.
+    thaw_rx: Receiver<()>,
 }
 
 /// Serialized connections of a reactor.
 #[derive(Debug, Default)]
-struct Stood {
+struct PackedConns {
     clients: Vec<pb::ClientState>,
     /// Number of TLS connections that had to be closed, usually because their handshake was not finished.
-    sealed: usize,
-    conns_made: u64,
+    dropped_tls_conns: usize,
+    conn_ids_issued: u64,
 }
 
 /// Serialized connections of all reactors. The reactors stay stopped until this value is dropped.
 #[derive(Debug)]
-pub struct Still {
+pub struct FrozenReactors {
     /// Connections for the new program. Their sockets stay open across `exec`.
     pub clients: Vec<pb::ClientState>,
     /// Number of TLS clients that were disconnected, usually because their handshake was not finished. They must reconnect.
-    pub sealed: usize,
+    pub dropped_tls_conns: usize,
     /// Upper bound for the number of connection ids that this process has created.
-    pub conns_made: u64,
-    _held: Vec<SyncSender<()>>,
+    pub conn_ids_issued: u64,
+    _thaw_guards: Vec<SyncSender<()>>,
 }
 
 impl Reactors {
     /// Stops the reactors and serializes all connections. The caller must first stop accepting, with [`Command::StopAccept`]. Returns `None` after a
     /// timeout, or if the connections buffer more than [`HANDOVER_BYTES_MAX`]. In that case the reactors resume.
     #[must_use]
-    pub fn stand_still(&self, within: Duration) -> Option<Still> {
-        let until = Instant::now() + within;
-        let mut resting = Vec::new();
-        let mut held = Vec::new();
-        let mut told = Vec::new();
-        for sub in &self.subs {
-            let ((rests, rest), (word, all_rest)) = (sync_channel(1), sync_channel(1));
-            let (tell, stood) = sync_channel(1);
-            let (hold, go_on) = sync_channel(0);
-            sub.post_one(Command::Halt(Halt { rests, all_rest, tell, go_on }));
-            resting.push((rest, word));
-            held.push(hold);
-            told.push(stood);
+    pub fn freeze(&self, timeout: Duration) -> Option<FrozenReactors> {
+        let deadline = Instant::now() + timeout;
+        let mut stop_channels = Vec::new();
+        let mut thaw_guards = Vec::new();
+        let mut state_rxs = Vec::new();
+        for reactor in &self.sub_reactors {
+            let ((stopped_tx, stopped_rx), (all_stopped_tx, all_stopped_rx)) = (sync_channel(1), sync_channel(1));
+            let (state_tx, state_rx) = sync_channel(1);
+            let (thaw_guard, thaw_rx) = sync_channel(0);
+            reactor.post_one(Command::Freeze(FreezeRequest { stopped_tx, all_stopped_rx, state_tx, thaw_rx }));
+            stop_channels.push((stopped_rx, all_stopped_tx));
+            thaw_guards.push(thaw_guard);
+            state_rxs.push(state_rx);
         }
-        let held_bytes = resting.iter().map(|(rest, _)| rest.recv_timeout(until.saturating_duration_since(Instant::now())).ok());
-        held_bytes.sum::<Option<usize>>().filter(|bytes| *bytes <= HANDOVER_BYTES_MAX)?;
+        let buffered_bytes =
+            stop_channels.iter().map(|(stopped_rx, _)| stopped_rx.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok());
+        buffered_bytes.sum::<Option<usize>>().filter(|bytes| *bytes <= HANDOVER_BYTES_MAX)?;
         // Ignore send errors: if a reactor has ended, `recv_timeout` fails below.
-        resting.iter().for_each(|(_, word)| word.send(()).unwrap_or_default());
-        let until = Instant::now() + within;
-        let mut still = Still { clients: Vec::new(), sealed: 0, conns_made: 0, _held: held };
-        for stood in told {
-            let Stood { mut clients, sealed, conns_made } = stood.recv_timeout(until.saturating_duration_since(Instant::now())).ok()?;
-            still.clients.append(&mut clients);
-            still.sealed += sealed;
-            still.conns_made = still.conns_made.max(conns_made);
+        stop_channels.iter().for_each(|(_, all_stopped_tx)| all_stopped_tx.send(()).unwrap_or_default());
+        let deadline = Instant::now() + timeout;
+        let mut frozen = FrozenReactors { clients: Vec::new(), dropped_tls_conns: 0, conn_ids_issued: 0, _thaw_guards: thaw_guards };
+        for state_rx in state_rxs {
+            let PackedConns { mut clients, dropped_tls_conns, conn_ids_issued } =
+                state_rx.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()?;
+            frozen.clients.append(&mut clients);
+            frozen.dropped_tls_conns += dropped_tls_conns;
+            frozen.conn_ids_issued = frozen.conn_ids_issued.max(conn_ids_issued);
         }
-        Some(still)
+        Some(frozen)
     }
 }
 
 /// Connections from the previous program, grouped by their new reactor. Their sockets are not attached yet.
 #[derive(Debug)]
-pub struct Left {
-    reactors: Vec<Vec<Client>>,
-    conns_made: u64,
+pub struct ConnsHandover {
+    reactors: Vec<Vec<DetachedConn>>,
+    conn_ids_issued: u64,
 }
 
 /// A connection without its socket.
 #[derive(Debug)]
-struct Client {
-    number: i32,
+struct DetachedConn {
+    fd: i32,
     conn: Conn,
     output: Vec<u8>,
-    ending: Option<Ending>,
-    client: bool,
+    closing: Option<CloseState>,
+    is_logged_in: bool,
     eof: bool,
 }
 
 /// Restored connections, with their sockets, for one reactor.
 #[derive(Debug, Default)]
-pub struct Moved {
+pub struct RestoredConns {
     slots: Vec<Slot>,
-    conns_made: u64,
+    conn_ids_issued: u64,
 }
 
-impl Left {
-    /// Parses the state from [`Reactors::stand_still`], and distributes the connections over `reactors` reactors. `None`: the state is invalid.
+impl ConnsHandover {
+    /// Parses the state from [`Reactors::freeze`], and distributes the connections over `reactors` reactors. `None`: the state is invalid.
     #[must_use]
-    pub fn read(clients: Vec<pb::ClientState>, conns_made: u64, reactors: usize) -> Option<Self> {
-        let mut left: Vec<Vec<Client>> = std::iter::repeat_with(Vec::new).take(reactors.max(1)).collect();
-        let count = left.len();
+    pub fn unpack(clients: Vec<pb::ClientState>, conn_ids_issued: u64, reactors: usize) -> Option<Self> {
+        let mut by_reactor: Vec<Vec<DetachedConn>> = std::iter::repeat_with(Vec::new).take(reactors.max(1)).collect();
+        let count = by_reactor.len();
         for state in clients {
-            let reactor = crate::finder::reactor_of(ConnId(state.conn), count);
-            let clients = left.get_mut(reactor)?;
+            let reactor = crate::router::reactor_for_conn(ConnId(state.conn), count);
+            let clients = by_reactor.get_mut(reactor)?;
             let (slot, reactor) = (u32::try_from(clients.len()).ok()?, u16::try_from(reactor).ok()?);
-            clients.push(Client::unpack(state, slot, reactor)?);
+            clients.push(DetachedConn::unpack(state, slot, reactor)?);
         }
-        Some(Self { reactors: left, conns_made })
+        Some(Self { reactors: by_reactor, conn_ids_issued })
     }
 
     /// Location of each connection in this program.
-    pub fn places(&self) -> Places {
-        self.reactors.iter().flatten().map(|client| (client.conn.at.conn, client.conn.at)).collect()
+    pub fn locations(&self) -> ConnLocations {
+        self.reactors.iter().flatten().map(|detached| (detached.conn.location.conn, detached.conn.location)).collect()
     }
 
     /// Returns the descriptor numbers of all sockets.
-    pub fn sockets(&self) -> impl Iterator<Item = i32> {
-        self.reactors.iter().flatten().map(|client| client.number)
+    pub fn socket_fds(&self) -> impl Iterator<Item = i32> {
+        self.reactors.iter().flatten().map(|detached| detached.fd)
     }
 
-    /// Attaches the sockets. `take` returns the socket for a descriptor number. Returns one value for each reactor, to be sent in [`Command::Take`].
-    pub fn with_sockets(self, mut take: impl FnMut(i32) -> Option<OwnedFd>) -> Vec<Moved> {
-        let conns_made = self.conns_made;
-        let slots =
-            |clients: Vec<Client>| clients.into_iter().filter_map(|client| take(client.number).map(|socket| client.on(socket))).collect();
-        self.reactors.into_iter().map(slots).map(|slots| Moved { slots, conns_made }).collect()
+    /// Attaches the sockets. `take_socket` returns the socket for a descriptor number. Returns one value for each reactor, to be sent in [`Command::Restore`].
+    pub fn attach_sockets(self, mut take_socket: impl FnMut(i32) -> Option<OwnedFd>) -> Vec<RestoredConns> {
+        let conn_ids_issued = self.conn_ids_issued;
+        let slots = |clients: Vec<DetachedConn>| {
+            clients.into_iter().filter_map(|detached| take_socket(detached.fd).map(|socket| detached.into_slot(socket))).collect()
+        };
+        self.reactors.into_iter().map(slots).map(|slots| RestoredConns { slots, conn_ids_issued }).collect()
     }
 }
 
-impl Client {
+impl DetachedConn {
     fn unpack(mut state: pb::ClientState, slot: u32, reactor: u16) -> Option<Self> {
-        let at = At { conn: ConnId(state.conn), slot, reactor };
-        let number = state.socket;
-        let end = state.end.take();
-        let client = state.client;
+        let location = ConnLocation { conn: ConnId(state.conn), slot, reactor };
+        let fd = state.socket;
+        let close = state.end.take();
+        let is_logged_in = state.client;
         let eof = state.eof;
         let (mut output, session) = (Vec::from(std::mem::take(&mut state.output)), state.tls.take());
-        let ending = match end {
+        let closing = match close {
             Some(pb::EndState { reason, flush, half_closed }) => {
                 let reason = CloseReason::ALL.get(usize::try_from(reason).ok()?).copied()?;
-                Some(Ending { end: End { reason, flush }, half_closed, cancelled: false })
+                Some(CloseState { request: CloseRequest { reason, flush }, half_closed, cancelled: false })
             }
             None => None,
         };
-        let mut conn = Conn::unpack(state, at)?;
-        // For a TLS connection, `ending` is only a fallback for programs that cannot restore its session. Ignore it if the session was restored.
-        let ending = if conn.resume(session.as_ref(), &mut output) { None } else { ending };
-        Some(Self { number, conn, output, ending, client, eof })
+        let mut conn = Conn::unpack(state, location)?;
+        // For a TLS connection, `closing` is only a fallback for programs that cannot restore its session. Ignore it if the session was restored.
+        let closing = if conn.restore_tls(session.as_ref(), &mut output) { None } else { closing };
+        Some(Self { fd, conn, output, closing, is_logged_in, eof })
     }
 
-    fn on(self, socket: OwnedFd) -> Slot {
-        let Self { number: _, conn, output, ending, client, eof } = self;
+    fn into_slot(self, socket: OwnedFd) -> Slot {
+        let Self { fd: _, conn, output, closing, is_logged_in, eof } = self;
         Slot {
             address: conn.peer.ip(),
             socket,
             conn,
             generation: 0,
             out: output,
-            receive: Receive::Idle,
+            receive: ReceiveState::Idle,
             sending: None,
-            ending,
-            client,
+            closing,
+            is_logged_in,
             eof,
-            touched: false,
-            timers: 0,
-            watch_ms: 0,
-            counted: 0,
-            counted_input: 0,
+            dirty: false,
+            timer_count: 0,
+            stall_timer_ms: 0,
+            accounted_output_bytes: 0,
+            accounted_input_bytes: 0,
         }
     }
 }
@@ -205,95 +208,108 @@ impl Slot {
             out,
             receive: _,
             sending: _,
-            ending,
-            client,
+            closing,
+            is_logged_in,
             eof,
-            touched: _,
-            timers: _,
-            watch_ms: _,
-            counted: _,
-            counted_input: _,
+            dirty: _,
+            timer_count: _,
+            stall_timer_ms: _,
+            accounted_output_bytes: _,
+            accounted_input_bytes: _,
             address: _,
         } = self;
-        let sealed = conn.tls.as_ref().map(|tls| tls.waiting()).unwrap_or_default();
-        let mut output = [unsent, sealed, out.as_slice()].concat();
-        let tls = self.pack_session(&mut output);
-        let stopping = Ending { end: End::after_flush(CloseReason::Stopping), half_closed: false, cancelled: false };
-        let end = ending.or(tls.as_ref().map(|_| stopping)).map(|Ending { end: End { reason, flush }, half_closed, cancelled: _ }| {
-            pb::EndState { reason: u32::try_from(reason.index()).unwrap_or(0), flush, half_closed }
-        });
-        pb::ClientState { socket: socket.as_raw_fd(), output: output.into(), end, client: *client, eof: *eof, tls, ..conn.pack() }
+        let encrypted = conn.tls.as_ref().map(|tls| tls.pending_output()).unwrap_or_default();
+        let mut output = [unsent, encrypted, out.as_slice()].concat();
+        let tls = self.pack_tls_session(&mut output);
+        let stopping = CloseState { request: CloseRequest::after_flush(CloseReason::Stopping), half_closed: false, cancelled: false };
+        let close = closing.or(tls.as_ref().map(|_| stopping)).map(
+            |CloseState { request: CloseRequest { reason, flush }, half_closed, cancelled: _ }| pb::EndState {
+                reason: u32::try_from(reason.index()).unwrap_or(0),
+                flush,
+                half_closed,
+            },
+        );
+        pb::ClientState {
+            socket: socket.as_raw_fd(),
+            output: output.into(),
+            end: close,
+            client: *is_logged_in,
+            eof: *eof,
+            tls,
+            ..conn.pack()
+        }
     }
 
     /// True when the connection must be handed over: it is open, its output must still be flushed, or its end is not yet reported to the hub.
-    fn goes_on(&self) -> bool {
-        self.ending.is_none_or(|ending| ending.end.flush) || self.conn.is_known()
+    fn needs_handover(&self) -> bool {
+        self.closing.is_none_or(|closing| closing.request.flush) || self.conn.is_registered()
     }
 
     /// Sets whether the socket stays open across `exec`.
-    fn stay_open(&self, stay: bool) {
+    fn set_inheritable(&self, inheritable: bool) {
         // This cannot fail, because the descriptor is open.
-        rustix::io::fcntl_setfd(&self.socket, if stay { FdFlags::empty() } else { FdFlags::CLOEXEC }).unwrap_or_default();
+        rustix::io::fcntl_setfd(&self.socket, if inheritable { FdFlags::empty() } else { FdFlags::CLOEXEC }).unwrap_or_default();
     }
 }
 
 impl Reactor {
-    /// Stops the reactor for a handover. If the handover is aborted, this function returns and the reactor resumes.
-    pub(super) fn halt(&mut self, halt: &Halt) -> io::Result<()> {
-        self.called_back = Some(HashMap::new());
-        self.call_back()?;
-        let held_bytes = self.slots.iter().map(|(_, slot)| slot.output() + slot.conn.input.len() + slot.conn.parked_bytes()).sum();
-        if halt.rests.send(held_bytes).is_err() || halt.all_rest.recv().is_err() {
-            let called_back = self.called_back.take().unwrap_or_default();
-            return self.go_on(called_back);
+    /// Stops the reactor for a reexec. If the reexec is aborted, this function returns and the reactor resumes.
+    pub(super) fn freeze(&mut self, request: &FreezeRequest) -> io::Result<()> {
+        self.cancelled_sends = Some(HashMap::new());
+        self.cancel_all_io()?;
+        let buffered_bytes =
+            self.slots.iter().map(|(_, slot)| slot.unsent_bytes() + slot.conn.input.len() + slot.conn.parked_bytes()).sum();
+        if request.stopped_tx.send(buffered_bytes).is_err() || request.all_stopped_rx.recv().is_err() {
+            let cancelled_sends = self.cancelled_sends.take().unwrap_or_default();
+            return self.thaw(cancelled_sends);
         }
-        let sealed = self.end_sealed();
-        let called_back = self.called_back.take().unwrap_or_default();
-        self.tell_hub();
-        let state = |(index, slot): (usize, &Slot)| {
-            slot.stay_open(true);
-            let from = slot.sending.map_or(0, |sending| sending.from);
-            slot.pack(called_back.get(&index).and_then(|bytes| bytes.get(from..)).unwrap_or_default())
+        let dropped_tls_conns = self.detach_tls_sessions();
+        let cancelled_sends = self.cancelled_sends.take().unwrap_or_default();
+        self.flush_events();
+        let pack_slot = |(index, slot): (usize, &Slot)| {
+            slot.set_inheritable(true);
+            let offset = slot.sending.map_or(0, |sending| sending.offset);
+            slot.pack(cancelled_sends.get(&index).and_then(|bytes| bytes.get(offset..)).unwrap_or_default())
         };
-        let clients = self.slots.iter().filter(|(_, slot)| slot.goes_on()).map(state).collect();
-        let conns_made = (self.next_conn + 1) * u64::from(self.place.reactors.max(1));
-        // The send fails if the main thread has aborted the handover. Then resume at once.
-        if halt.tell.send(Stood { clients, sealed, conns_made }).is_ok() {
-            halt.go_on.recv().unwrap_or_default();
+        let clients = self.slots.iter().filter(|(_, slot)| slot.needs_handover()).map(pack_slot).collect();
+        let conn_ids_issued = (self.next_conn + 1) * u64::from(self.wiring.reactor_count.max(1));
+        // The send fails if the main thread has aborted the reexec. Then resume at once.
+        if request.state_tx.send(PackedConns { clients, dropped_tls_conns, conn_ids_issued }).is_ok() {
+            request.thaw_rx.recv().unwrap_or_default();
         }
-        self.go_on(called_back)
+        self.thaw(cancelled_sends)
     }
 
     /// Cancels all receives and sends, and waits for their completions. Bytes that arrive before then are handled as usual, including the hub's
     /// commands for them.
-    fn call_back(&mut self) -> io::Result<()> {
+    fn cancel_all_io(&mut self) -> io::Result<()> {
         for (_, slot) in &mut self.slots {
-            let key = Key { slot: slot.conn.at.slot, generation: slot.generation };
-            if slot.receive == Receive::Armed {
-                slot.receive = Receive::Cancelled;
-                self.driver.cancel(slot.socket.as_fd(), Target::Receive(key).token(), Target::Cancel.token())?;
+            let key = SlotKey { slot: slot.conn.location.slot, generation: slot.generation };
+            if slot.receive == ReceiveState::Armed {
+                slot.receive = ReceiveState::Cancelled;
+                self.driver.cancel(slot.socket.as_fd(), IoOp::Receive(key).token(), IoOp::Cancel.token())?;
             }
             if slot.sending.is_some() {
-                self.driver.cancel(slot.socket.as_fd(), Target::Send(key).token(), Target::Cancel.token())?;
+                self.driver.cancel(slot.socket.as_fd(), IoOp::Send(key).token(), IoOp::Cancel.token())?;
             }
         }
         let mut completions = Vec::new();
         // Keep a list of the slots to wait for, instead of scanning all slots after each wait: the kernel may complete only 20 requests at a time. A
         // slot that has stopped starts no new requests, so it can leave the list.
-        let mut awaited: Vec<usize> = self.slots.iter().map(|(index, _)| index).collect();
-        while let Some(index) = awaited.last() {
-            if self.rests(*index) {
-                awaited.pop();
+        let mut busy_slots: Vec<usize> = self.slots.iter().map(|(index, _)| index).collect();
+        while let Some(index) = busy_slots.last() {
+            if self.is_slot_stopped(*index) {
+                busy_slots.pop();
                 continue;
             }
-            self.look(Some(LOOK), &mut completions)?;
+            self.poll(Some(CANCEL_POLL_TIMEOUT), &mut completions)?;
             for completion in completions.drain(..) {
                 self.on_completion(completion)?;
             }
         }
         let mut commands = Vec::new();
-        while !self.workspace.events.is_empty() {
-            self.ask_hub(&mut Vec::new(), &mut commands);
+        while !self.state.events.is_empty() {
+            self.call_hub(&mut Vec::new(), &mut commands);
             for command in commands.drain(..) {
                 self.on_command(command)?;
             }
@@ -301,56 +317,56 @@ impl Reactor {
         Ok(())
     }
 
-    /// True when all requests of a slot have completed. The rest of a cancelled send may be waiting in `called_back`.
-    fn rests(&self, index: usize) -> bool {
-        let called_back = || self.called_back.as_ref().is_some_and(|all| all.contains_key(&index));
-        self.slots.get(index).is_none_or(|slot| slot.receive == Receive::Idle && (slot.sending.is_none() || called_back()))
+    /// True when all requests of a slot have completed. The rest of a cancelled send may be waiting in `is_send_cancelled`.
+    fn is_slot_stopped(&self, index: usize) -> bool {
+        let is_send_cancelled = || self.cancelled_sends.as_ref().is_some_and(|sends| sends.contains_key(&index));
+        self.slots.get(index).is_none_or(|slot| slot.receive == ReceiveState::Idle && (slot.sending.is_none() || is_send_cancelled()))
     }
 
-    /// Resumes after an aborted handover: repeats the cancelled sends, and restarts the receives.
-    fn go_on(&mut self, called_back: HashMap<usize, Vec<u8>>) -> io::Result<()> {
-        for (index, bytes) in called_back {
+    /// Resumes after an aborted reexec: repeats the cancelled sends, and restarts the receives.
+    fn thaw(&mut self, cancelled_sends: HashMap<usize, Vec<u8>>) -> io::Result<()> {
+        for (index, bytes) in cancelled_sends {
             let Some(slot) = self.slots.get_mut(index) else { continue };
             let Some(sending) = slot.sending else { continue };
-            let key = Key { slot: slot.conn.at.slot, generation: slot.generation };
-            self.driver.send(slot.socket.as_fd(), index, bytes, sending.from, Target::Send(key).token())?;
+            let key = SlotKey { slot: slot.conn.location.slot, generation: slot.generation };
+            self.driver.send(slot.socket.as_fd(), index, bytes, sending.offset, IoOp::Send(key).token())?;
         }
-        let all: Vec<usize> = self.slots.iter().map(|(index, _)| index).collect();
-        for index in all {
+        let indexes: Vec<usize> = self.slots.iter().map(|(index, _)| index).collect();
+        for index in indexes {
             if let Some(slot) = self.slots.get(index) {
-                slot.stay_open(false);
+                slot.set_inheritable(false);
             }
-            self.after_work(index);
+            self.mark_dirty(index);
         }
         Ok(())
     }
 
-    /// Takes over connections from the previous program. This reactor must not have any connections yet.
-    pub(super) fn take_over(&mut self, moved: Moved) {
-        let reactors = u64::from(self.place.reactors.max(1));
-        self.next_conn = self.next_conn.max(moved.conns_made.div_ceil(reactors));
-        for mut slot in moved.slots {
+    /// Restores connections from the previous program. This reactor must not have any connections yet.
+    pub(super) fn restore_conns(&mut self, restored: RestoredConns) {
+        let reactor_count = u64::from(self.wiring.reactor_count.max(1));
+        self.next_conn = self.next_conn.max(restored.conn_ids_issued.div_ceil(reactor_count));
+        for mut slot in restored.slots {
             self.generation = self.generation.wrapping_add(1) & GENERATION_MASK;
             slot.generation = self.generation;
-            if self.place.addresses.is_bound() {
-                slot.address = peer_of(&slot.socket).ip();
-                self.place.addresses.count(slot.address);
+            if self.wiring.address_limiter.has_limit() {
+                slot.address = peer_addr(&slot.socket).ip();
+                self.wiring.address_limiter.force_acquire(slot.address);
             }
-            self.common.metrics.conns.inc();
+            self.deps.metrics.conns.inc();
             match slot.conn.stage {
                 Stage::Ended => {}
-                _ if slot.client => self.common.shared.client_came(),
-                _ if slot.conn.standing != Standing::Known => self.common.shared.newcomer_came(),
+                _ if slot.is_logged_in => self.deps.shared.inc_clients(),
+                _ if slot.conn.registration != Registration::Registered => self.deps.shared.inc_pre_login_conns(),
                 _ => {}
             }
-            let due_ms = slot.conn.due_ms(&self.common.settings);
+            let due_ms = slot.conn.due_ms(&self.deps.settings);
             let entry = self.slots.vacant_entry();
             let index = entry.key();
-            debug_assert_eq!(slot.conn.at.slot as usize, index, "the hub was told another place");
+            debug_assert_eq!(slot.conn.location.slot as usize, index, "the hub was told another place");
             entry.insert(slot);
             self.insert_timer(index, due_ms);
-            if !self.work(index, Conn::go_on) {
-                self.after_work(index);
+            if !self.with_slot(index, Conn::resume) {
+                self.mark_dirty(index);
             }
         }
     }

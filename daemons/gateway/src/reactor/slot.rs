@@ -4,12 +4,12 @@ use std::net::IpAddr;
 use std::num::NonZeroUsize;
 use std::os::fd::OwnedFd;
 
-use super::buffer::Pool;
-use super::conn::{Conn, End};
+use super::buffer_pool::BufferPool;
+use super::conn::{CloseRequest, Conn};
 
 /// State of the multishot receive of a socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Receive {
+pub(super) enum ReceiveState {
     /// No receive request is active.
     Idle,
     /// A receive request is active.
@@ -20,8 +20,8 @@ pub(super) enum Receive {
 
 /// Progress of closing a socket.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Ending {
-    pub(super) end: End,
+pub(super) struct CloseState {
+    pub(super) request: CloseRequest,
     /// The socket is shut down for writing. Input is discarded until the peer also closes.
     pub(super) half_closed: bool,
     /// All requests in flight were cancelled.
@@ -37,72 +37,74 @@ pub(super) struct Slot {
     pub(super) generation: u32,
     /// Output that waits for the next send.
     pub(super) out: Vec<u8>,
-    pub(super) receive: Receive,
+    pub(super) receive: ReceiveState,
     /// Send in flight.
-    pub(super) sending: Option<Sending>,
-    pub(super) ending: Option<Ending>,
+    pub(super) sending: Option<SendProgress>,
+    pub(super) closing: Option<CloseState>,
     /// The connection is counted as a logged-in client.
-    pub(super) client: bool,
+    pub(super) is_logged_in: bool,
     /// The peer has sent its last byte: nothing is received any more.
     pub(super) eof: bool,
     /// The slot is in the reactor's list of slots to update at the end of the round.
-    pub(super) touched: bool,
+    pub(super) dirty: bool,
     /// Number of timers that this slot has in the timing wheel.
-    pub(super) timers: u16,
+    pub(super) timer_count: u16,
     /// Expiry time of the timer that detects a stalled send; 0: there is no such timer. Unit: monotonic ms.
-    pub(super) watch_ms: u64,
+    pub(super) stall_timer_ms: u64,
     /// Output memory that this slot has currently added to the total of the process. Unit: bytes.
-    pub(super) counted: usize,
+    pub(super) accounted_output_bytes: usize,
     /// Input memory that this slot has currently added to the total of the process. Unit: bytes.
-    pub(super) counted_input: u32,
+    pub(super) accounted_input_bytes: u32,
     /// Address for the limit of connections per address.
     pub(super) address: IpAddr,
 }
 
 /// Send in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Sending {
+pub(super) struct SendProgress {
     pub(super) len: usize,
-    pub(super) from: usize,
+    pub(super) offset: usize,
     /// Capacity of the buffer, which stays allocated until everything is sent. Unit: bytes.
-    pub(super) reserved: NonZeroUsize,
+    pub(super) capacity: NonZeroUsize,
     /// Time when the send started or last made progress. Unit: monotonic ms.
-    pub(super) since_ms: u64,
+    pub(super) last_progress_ms: u64,
 }
 
 /// Effect of a completed send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum AfterSend {
+pub(super) enum SendOutcome {
     /// Everything is sent.
     Done,
     /// This part is still to be sent.
-    Rest(Sending),
+    Partial(SendProgress),
     /// The connection is broken.
     Failed,
 }
 
-impl Sending {
+impl SendProgress {
     /// Evaluates the result of a completion: bytes sent, or the negative error number.
-    pub(super) fn after(self, result: i32, now_ms: u64) -> AfterSend {
+    pub(super) fn on_result(self, result: i32, now_ms: u64) -> SendOutcome {
         match usize::try_from(result) {
-            Ok(sent) if self.from + sent >= self.len => AfterSend::Done,
-            Ok(sent) => AfterSend::Rest(Self { from: self.from + sent, since_ms: now_ms, ..self }),
+            Ok(sent) if self.offset + sent >= self.len => SendOutcome::Done,
+            Ok(sent) => SendOutcome::Partial(Self { offset: self.offset + sent, last_progress_ms: now_ms, ..self }),
             // A temporary error: nothing was sent. Retry the same bytes, or the stream would have a gap.
-            Err(_) if matches!(-result, libc::EINTR | libc::EAGAIN | libc::ECANCELED) => AfterSend::Rest(self),
-            Err(_) => AfterSend::Failed,
+            Err(_) if matches!(-result, libc::EINTR | libc::EAGAIN | libc::ECANCELED) => SendOutcome::Partial(self),
+            Err(_) => SendOutcome::Failed,
         }
     }
 }
 
 impl Slot {
     /// Output that is not sent yet. Unit: bytes.
-    pub(super) fn output(&self) -> usize {
-        self.out.len() + self.sending.map_or(0, |s| s.len - s.from) + self.conn.tls.as_ref().map_or(0, |tls| tls.waiting().len())
+    pub(super) fn unsent_bytes(&self) -> usize {
+        self.out.len() + self.sending.map_or(0, |s| s.len - s.offset) + self.conn.tls.as_ref().map_or(0, |tls| tls.pending_output().len())
     }
 
     /// Memory that is allocated for the output. Unit: bytes.
-    pub(super) fn reserved(&self) -> usize {
-        self.out.capacity() + self.sending.map_or(0, |s| s.reserved.get()) + self.conn.tls.as_ref().map_or(0, |tls| tls.waiting().len())
+    pub(super) fn output_capacity(&self) -> usize {
+        self.out.capacity()
+            + self.sending.map_or(0, |s| s.capacity.get())
+            + self.conn.tls.as_ref().map_or(0, |tls| tls.pending_output().len())
     }
 
     /// True when there is output for the next send.
@@ -111,38 +113,38 @@ impl Slot {
     }
 
     /// Takes the output for the next send; `None`: the TLS session cannot encrypt any more.
-    pub(super) fn take_output(&mut self, pool: &mut Pool) -> Option<Vec<u8>> {
-        let clear = std::mem::take(&mut self.out);
-        if !self.conn.listener.has_tls() {
-            return Some(clear);
+    pub(super) fn take_output(&mut self, pool: &mut BufferPool) -> Option<Vec<u8>> {
+        let plaintext = std::mem::take(&mut self.out);
+        if !self.conn.transport.has_tls() {
+            return Some(plaintext);
         }
         let tls = self.conn.tls.as_mut()?;
-        let sealed = wk_lifecycle::guarded(|| tls.seal(&clear)).ok().flatten();
-        pool.put(clear);
-        sealed
+        let ciphertext = wk_lifecycle::catch_panic(|| tls.encrypt(&plaintext)).ok().flatten();
+        pool.put(plaintext);
+        ciphertext
     }
 
     /// Time at which the current send counts as stalled. `None`: no further output is queued behind a send, or the connection is ending.
-    pub(super) fn stalled_ms(&self, stall_ms: u64) -> Option<u64> {
-        let sending = self.sending.filter(|_| !self.out.is_empty() && self.ending.is_none())?;
-        Some(sending.since_ms + stall_ms)
+    pub(super) fn stall_deadline_ms(&self, stall_timeout_ms: u64) -> Option<u64> {
+        let sending = self.sending.filter(|_| !self.out.is_empty() && self.closing.is_none())?;
+        Some(sending.last_progress_ms + stall_timeout_ms)
     }
 
     /// True when the socket may be closed: no request is in flight, and the hub needs no more events from this connection.
-    pub(super) fn is_quiet(&self) -> bool {
-        self.receive == Receive::Idle && self.sending.is_none() && !self.conn.is_known()
+    pub(super) fn can_close(&self) -> bool {
+        self.receive == ReceiveState::Idle && self.sending.is_none() && !self.conn.is_registered()
     }
 }
 
 /// The I/O request that a token identifies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Target {
+pub(super) enum IoOp {
     /// Accept of a listener.
     Accept(usize),
     /// Receive of a slot.
-    Receive(Key),
+    Receive(SlotKey),
     /// Send of a slot.
-    Send(Key),
+    Send(SlotKey),
     /// Read of the eventfd that wakes the reactor.
     Wake,
     /// A cancellation. Its own completion has no effect.
@@ -151,7 +153,7 @@ pub(super) enum Target {
 
 /// A slot and its generation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Key {
+pub(super) struct SlotKey {
     pub(super) slot: u32,
     /// The low 24 bits of the slot's generation.
     pub(super) generation: u32,
@@ -160,7 +162,7 @@ pub(super) struct Key {
 /// Only these low bits of a generation are stored and compared.
 pub(super) const GENERATION_MASK: u32 = 0xff_ffff;
 
-impl Key {
+impl SlotKey {
     /// Packs the key into a number below 2^56, for tokens and for the timing wheel.
     pub(super) fn pack(self) -> u64 {
         u64::from(self.generation & GENERATION_MASK) << 32 | u64::from(self.slot)
@@ -173,26 +175,26 @@ impl Key {
     }
 }
 
-impl Target {
+impl IoOp {
     /// Token of the request.
     pub(super) fn token(self) -> u64 {
-        let (kind, rest) = match self {
+        let (kind, payload) = match self {
             Self::Accept(listener) => (1, listener as u64),
             Self::Receive(key) => (2, key.pack()),
             Self::Send(key) => (3, key.pack()),
             Self::Wake => (4, 0),
             Self::Cancel => (5, 0),
         };
-        kind << 56 | rest
+        kind << 56 | payload
     }
 
     /// Decodes a token.
-    pub(super) fn of(token: u64) -> Self {
-        let rest = token & ((1 << 56) - 1);
+    pub(super) fn from_token(token: u64) -> Self {
+        let payload = token & ((1 << 56) - 1);
         match token >> 56 {
-            1 => Self::Accept(usize::try_from(rest).unwrap_or(usize::MAX)),
-            2 => Self::Receive(Key::unpack(rest)),
-            3 => Self::Send(Key::unpack(rest)),
+            1 => Self::Accept(usize::try_from(payload).unwrap_or(usize::MAX)),
+            2 => Self::Receive(SlotKey::unpack(payload)),
+            3 => Self::Send(SlotKey::unpack(payload)),
             4 => Self::Wake,
             _ => Self::Cancel,
         }
@@ -204,28 +206,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tokens_come_back_as_they_went() {
-        let key = Key { slot: u32::MAX, generation: GENERATION_MASK };
-        for target in [Target::Accept(3), Target::Receive(key), Target::Send(key), Target::Wake, Target::Cancel] {
-            assert_eq!(Target::of(target.token()), target);
+    fn tokens_round_trip() {
+        let key = SlotKey { slot: u32::MAX, generation: GENERATION_MASK };
+        for op in [IoOp::Accept(3), IoOp::Receive(key), IoOp::Send(key), IoOp::Wake, IoOp::Cancel] {
+            assert_eq!(IoOp::from_token(op.token()), op);
         }
     }
 
     #[test]
-    fn a_send_leaves_no_hole() {
-        let sending = Sending { len: 100, from: 10, reserved: NonZeroUsize::MIN, since_ms: 5 };
-        assert_eq!(sending.after(90, 7), AfterSend::Done);
-        assert_eq!(sending.after(30, 7), AfterSend::Rest(Sending { from: 40, since_ms: 7, ..sending }));
-        for again in [libc::EINTR, libc::EAGAIN, libc::ECANCELED] {
-            assert_eq!(sending.after(-again, 7), AfterSend::Rest(sending), "nothing was sent");
+    fn partial_or_interrupted_send_skips_no_bytes() {
+        let sending = SendProgress { len: 100, offset: 10, capacity: NonZeroUsize::MIN, last_progress_ms: 5 };
+        assert_eq!(sending.on_result(90, 7), SendOutcome::Done);
+        assert_eq!(sending.on_result(30, 7), SendOutcome::Partial(SendProgress { offset: 40, last_progress_ms: 7, ..sending }));
+        for transient in [libc::EINTR, libc::EAGAIN, libc::ECANCELED] {
+            assert_eq!(sending.on_result(-transient, 7), SendOutcome::Partial(sending), "nothing was sent");
         }
-        for broken in [libc::EPIPE, libc::ECONNRESET, libc::ENOMEM] {
-            assert_eq!(sending.after(-broken, 7), AfterSend::Failed);
+        for fatal in [libc::EPIPE, libc::ECONNRESET, libc::ENOMEM] {
+            assert_eq!(sending.on_result(-fatal, 7), SendOutcome::Failed);
         }
     }
 
     #[test]
-    fn an_idle_slot_is_small() {
+    fn slot_size_stays_small() {
         assert!(size_of::<Slot>() <= 336, "{} bytes", size_of::<Slot>());
     }
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use io_uring::types::{BufRingEntry, CancelBuilder, Fd, SubmitArgs, Timespec};
 use io_uring::{IoUring, Probe, cqueue, opcode, squeue};
 
-use super::driver::{Driver, Options, Sockets};
+use super::driver::{Driver, DriverOptions, SocketLookup};
 
 /// Id of the group of provided buffers. Each ring has only one group.
 const BUFFER_GROUP: u16 = 0;
@@ -32,7 +32,7 @@ const PUSH_TRIES_MAX: u32 = 10_000;
 /// The ring could not be created.
 #[derive(Debug, thiserror::Error)]
 pub enum RingError {
-    /// `io_uring_setup` failed: see [`super::choice`] for the causes.
+    /// `io_uring_setup` failed: see [`super::driver_selection`] for the causes.
     #[error("io_uring cannot be set up")]
     Setup(#[source] io::Error),
     /// The kernel does not report which operations it has.
@@ -40,7 +40,7 @@ pub enum RingError {
     Probe(#[source] io::Error),
     /// The kernel lacks an operation.
     #[error("this kernel's io_uring lacks {0} (Linux 6.0 or newer is needed)")]
-    Missing(&'static str),
+    Unsupported(&'static str),
     /// The receive buffers could not be registered.
     #[error("io_uring cannot register a ring of receive buffers (Linux 5.19 or newer is needed)")]
     Buffers(#[source] io::Error),
@@ -73,33 +73,41 @@ impl Completion {
 /// An io_uring with one ring of receive buffers.
 pub(super) struct Uring {
     ring: IoUring,
-    buffers: Option<Buffers>,
+    buffers: Option<BufferRing>,
     /// Bytes being sent, by slot. A slot has at most one send in flight.
-    sends: Vec<Option<Vec<u8>>>,
-    sends_open: usize,
-    /// Completions that were removed from the ring early, to make room for a request. The next [`Driver::enter`] returns them.
-    early: Vec<Completion>,
+    send_buffers: Vec<Option<Vec<u8>>>,
+    sends_in_flight: usize,
+    /// Completions that were removed from the ring early, to make room for a request. The next [`Driver::submit_and_wait`] returns them.
+    early_completions: Vec<Completion>,
     /// Memory for the wake-up read. The kernel may write to it while `wake_armed` is true.
-    wake: Box<[u8; 8]>,
+    wake_buf: Box<[u8; 8]>,
     wake_armed: bool,
 }
 
 impl std::fmt::Debug for Uring {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Uring").field("sends_open", &self.sends_open).finish_non_exhaustive()
+        f.debug_struct("Uring").field("sends_in_flight", &self.sends_in_flight).finish_non_exhaustive()
     }
 }
 
 impl Uring {
     /// Creates a ring for the calling thread, which must be the one that uses it.
-    pub(super) fn new(options: Options) -> Result<Self, RingError> {
-        let ring = build(options)?;
+    pub(super) fn new(options: DriverOptions) -> Result<Self, RingError> {
+        let ring = build_ring(options)?;
         check_operations(&ring)?;
         let buffers = match options.buffers {
             0 => None,
-            count => Some(Buffers::register(&ring, count, options.buffer_bytes)?),
+            count => Some(BufferRing::register(&ring, count, options.buffer_bytes)?),
         };
-        Ok(Self { ring, buffers, sends: Vec::new(), sends_open: 0, early: Vec::new(), wake: Box::new([0; 8]), wake_armed: false })
+        Ok(Self {
+            ring,
+            buffers,
+            send_buffers: Vec::new(),
+            sends_in_flight: 0,
+            early_completions: Vec::new(),
+            wake_buf: Box::new([0; 8]),
+            wake_armed: false,
+        })
     }
 
     /// Queues a request. If the queue is full, its entries are submitted first. A temporary error is retried up to [`PUSH_TRIES_MAX`] times.
@@ -114,10 +122,10 @@ impl Uring {
             }
             match self.ring.submit() {
                 Ok(_) => {}
-                Err(err) if passes(&err) && tries < PUSH_TRIES_MAX => {
+                Err(err) if is_transient(&err) && tries < PUSH_TRIES_MAX => {
                     tries += 1;
                     // The kernel may refuse submissions because the completion queue is full, so empty that queue.
-                    reap(&mut self.ring, &mut self.early);
+                    reap(&mut self.ring, &mut self.early_completions);
                     std::thread::yield_now();
                 }
                 Err(err) => return Err(err),
@@ -137,39 +145,39 @@ impl Driver for Uring {
         self.push(opcode::RecvMulti::new(Fd(socket.as_raw_fd()), BUFFER_GROUP).build(), token)
     }
 
-    fn send(&mut self, socket: BorrowedFd<'_>, slot: usize, bytes: Vec<u8>, from: usize, token: u64) -> io::Result<()> {
-        if self.sends.len() <= slot {
-            self.sends.resize_with(slot + 1, || None);
+    fn send(&mut self, socket: BorrowedFd<'_>, slot: usize, bytes: Vec<u8>, offset: usize, token: u64) -> io::Result<()> {
+        if self.send_buffers.len() <= slot {
+            self.send_buffers.resize_with(slot + 1, || None);
         }
-        let held = self.sends.get_mut(slot).expect("the vector was grown to hold the slot");
-        assert!(held.is_none(), "one send per slot at a time");
-        // Moving the vector does not move its heap memory. That memory is not touched until `sent` returns the vector.
-        let rest = held.insert(bytes).get(from..).expect("the start lies inside the bytes");
+        let stored = self.send_buffers.get_mut(slot).expect("the vector was grown to hold the slot");
+        assert!(stored.is_none(), "one send per slot at a time");
+        // Moving the vector does not move its heap memory. That memory is not touched until `take_send_buffer` returns the vector.
+        let rest = stored.insert(bytes).get(offset..).expect("the start lies inside the bytes");
         let len = u32::try_from(rest.len()).unwrap_or(u32::MAX);
         let entry = opcode::Send::new(Fd(socket.as_raw_fd()), rest.as_ptr(), len).flags(libc::MSG_NOSIGNAL).build();
-        self.sends_open += 1;
+        self.sends_in_flight += 1;
         let pushed = self.push(entry, token);
         if pushed.is_err() {
             // The kernel never got the request, so no completion will come. Remove the buffer, or the slot would stay occupied.
-            drop(self.sent(slot));
+            drop(self.take_send_buffer(slot));
         }
         pushed
     }
 
-    fn sent(&mut self, slot: usize) -> Vec<u8> {
-        let bytes = self.sends.get_mut(slot).and_then(Option::take).expect("a send of this slot has completed");
-        self.sends_open -= 1;
+    fn take_send_buffer(&mut self, slot: usize) -> Vec<u8> {
+        let bytes = self.send_buffers.get_mut(slot).and_then(Option::take).expect("a send of this slot has completed");
+        self.sends_in_flight -= 1;
         bytes
     }
 
-    fn read_event(&mut self, event: BorrowedFd<'_>, token: u64) -> io::Result<()> {
+    fn arm_wakeup(&mut self, wake_fd: BorrowedFd<'_>, token: u64) -> io::Result<()> {
         assert!(!self.wake_armed, "one wake-up read at a time");
         self.wake_armed = true;
-        let entry = opcode::Read::new(Fd(event.as_raw_fd()), self.wake.as_mut_ptr(), 8).build();
+        let entry = opcode::Read::new(Fd(wake_fd.as_raw_fd()), self.wake_buf.as_mut_ptr(), 8).build();
         self.push(entry, token)
     }
 
-    fn event_read(&mut self) {
+    fn on_wakeup(&mut self) {
         self.wake_armed = false;
     }
 
@@ -179,37 +187,37 @@ impl Driver for Uring {
         self.push(entry, token)
     }
 
-    fn enter(&mut self, wait: Option<Duration>, _sockets: &Sockets<'_>, out: &mut Vec<Completion>) -> io::Result<()> {
-        let wait = if self.early.is_empty() { wait } else { Some(Duration::ZERO) };
+    fn submit_and_wait(&mut self, timeout: Option<Duration>, _sockets: &SocketLookup<'_>, out: &mut Vec<Completion>) -> io::Result<()> {
+        let timeout = if self.early_completions.is_empty() { timeout } else { Some(Duration::ZERO) };
         // Always wait for at least one completion, because only then does the kernel run deferred work. With a zero timeout, the call does not block.
-        let result = match wait {
+        let result = match timeout {
             Some(time) => {
                 let time = Timespec::from(time);
                 self.ring.submitter().submit_with_args(1, &SubmitArgs::new().timespec(&time))
             }
             None => self.ring.submit_and_wait(1),
         };
-        out.append(&mut self.early);
+        out.append(&mut self.early_completions);
         reap(&mut self.ring, out);
         match result {
-            Err(err) if err.raw_os_error() != Some(libc::ETIME) && !passes(&err) => Err(err),
+            Err(err) if err.raw_os_error() != Some(libc::ETIME) && !is_transient(&err) => Err(err),
             _ => Ok(()),
         }
     }
 
-    fn received(&self, buffer: u16, len: usize) -> &[u8] {
-        self.buffers.as_ref().map_or(&[], |b| b.held(buffer, len))
+    fn received_bytes(&self, buffer: u16, len: usize) -> &[u8] {
+        self.buffers.as_ref().map_or(&[], |b| b.filled(buffer, len))
     }
 
-    fn recycle(&mut self, buffer: u16) {
+    fn recycle_buffer(&mut self, buffer: u16) {
         if let Some(buffers) = &mut self.buffers {
-            buffers.give(buffer);
+            buffers.provide(buffer);
         }
     }
 }
 
 /// True for temporary errors: a signal (EINTR), a full completion queue (EBUSY), or a lack of memory for requests (EAGAIN).
-fn passes(err: &io::Error) -> bool {
+fn is_transient(err: &io::Error) -> bool {
     matches!(err.raw_os_error(), Some(libc::EINTR | libc::EBUSY | libc::EAGAIN))
 }
 
@@ -226,11 +234,11 @@ fn reap(ring: &mut IoUring, out: &mut Vec<Completion>) {
 impl Drop for Uring {
     fn drop(&mut self) {
         // The kernel may still read these bytes while it tears the ring down. So they are leaked, not freed.
-        if self.sends_open > 0 {
-            std::mem::forget(std::mem::take(&mut self.sends));
+        if self.sends_in_flight > 0 {
+            std::mem::forget(std::mem::take(&mut self.send_buffers));
         }
         if self.wake_armed {
-            std::mem::forget(std::mem::replace(&mut self.wake, Box::new([0; 8])));
+            std::mem::forget(std::mem::replace(&mut self.wake_buf, Box::new([0; 8])));
         }
         if let Some(buffers) = self.buffers.take() {
             match self.ring.submitter().unregister_buf_ring(BUFFER_GROUP) {
@@ -243,7 +251,7 @@ impl Drop for Uring {
 
 /// Creates a ring with the best flags that this kernel supports. With deferred task run, the kernel processes completions only when this thread asks
 /// for them.
-fn build(options: Options) -> Result<IoUring, RingError> {
+fn build_ring(options: DriverOptions) -> Result<IoUring, RingError> {
     let mut builder = IoUring::builder();
     builder.setup_cqsize(options.completions).setup_submit_all().setup_single_issuer();
     let best = builder.clone().setup_defer_taskrun().build(options.entries);
@@ -270,29 +278,29 @@ fn check_operations(ring: &IoUring) -> Result<(), RingError> {
         (opcode::SendZc::CODE, "multishot receive"),
     ];
     match needed.into_iter().find(|(code, _)| !probe.is_supported(*code)) {
-        Some((_, name)) => Err(RingError::Missing(name)),
-        None if !ring.params().is_feature_ext_arg() => Err(RingError::Missing("timeouts of a wait")),
+        Some((_, name)) => Err(RingError::Unsupported(name)),
+        None if !ring.params().is_feature_ext_arg() => Err(RingError::Unsupported("timeouts of a wait")),
         None => Ok(()),
     }
 }
 
 /// Receive buffers and the ring through which the kernel takes them.
-struct Buffers {
+struct BufferRing {
     entries: NonNull<BufRingEntry>,
     data: NonNull<u8>,
     count: u16,
-    bytes: usize,
+    buffer_bytes: usize,
     tail: u16,
 }
 
-impl Buffers {
-    fn register(ring: &IoUring, count: u16, bytes: usize) -> Result<Self, RingError> {
-        assert!(count.is_power_of_two() && bytes > 0, "buffer rings have a power of two of entries");
+impl BufferRing {
+    fn register(ring: &IoUring, count: u16, buffer_bytes: usize) -> Result<Self, RingError> {
+        assert!(count.is_power_of_two() && buffer_bytes > 0, "buffer rings have a power of two of entries");
         let entries = allocate(Self::entries_layout(count)).cast::<BufRingEntry>();
-        let data = allocate(Self::data_layout(count, bytes));
-        let mut this = Self { entries, data, count, bytes, tail: 0 };
+        let data = allocate(Self::data_layout(count, buffer_bytes));
+        let mut this = Self { entries, data, count, buffer_bytes, tail: 0 };
         for buffer in 0..count {
-            this.give(buffer);
+            this.provide(buffer);
         }
         let address = u64::try_from(entries.as_ptr().addr()).expect("addresses have at most 64 bits");
         // SAFETY: the entries are zeroed, page aligned, long enough, and live as long as the ring (they are never freed while it exists).
@@ -311,29 +319,29 @@ impl Buffers {
     }
 
     /// Start of a buffer.
-    fn start(&self, buffer: u16) -> NonNull<u8> {
+    fn buffer_ptr(&self, buffer: u16) -> NonNull<u8> {
         assert!(buffer < self.count, "the kernel names only buffers it was given");
         // SAFETY: the index is below the count, so the result lies inside the allocation.
-        unsafe { self.data.add(usize::from(buffer) * self.bytes) }
+        unsafe { self.data.add(usize::from(buffer) * self.buffer_bytes) }
     }
 
-    fn held(&self, buffer: u16, len: usize) -> &[u8] {
-        let start = self.start(buffer);
-        // SAFETY: the kernel does not write to the buffer between its completion and `give`, which needs `&mut self`. The length is capped at the
+    fn filled(&self, buffer: u16, len: usize) -> &[u8] {
+        let start = self.buffer_ptr(buffer);
+        // SAFETY: the kernel does not write to the buffer between its completion and `provide`, which needs `&mut self`. The length is capped at the
         // size of the buffer. The memory was zeroed at the start, so every byte is initialised.
-        unsafe { std::slice::from_raw_parts(start.as_ptr(), len.min(self.bytes)) }
+        unsafe { std::slice::from_raw_parts(start.as_ptr(), len.min(self.buffer_bytes)) }
     }
 
     /// Puts a buffer at the tail of the ring.
-    fn give(&mut self, buffer: u16) {
-        let start = self.start(buffer);
+    fn provide(&mut self, buffer: u16) {
+        let start = self.buffer_ptr(buffer);
         let index = usize::from(self.tail & (self.count - 1));
         // SAFETY: the index is below the count, so the entry lies inside the allocation.
         let mut entry = unsafe { self.entries.add(index) };
         // SAFETY: the kernel reads an entry only after the tail has passed it, so it does not access this entry now.
         let entry = unsafe { entry.as_mut() };
         entry.set_addr(u64::try_from(start.as_ptr().addr()).unwrap_or(0));
-        entry.set_len(u32::try_from(self.bytes).unwrap_or(u32::MAX));
+        entry.set_len(u32::try_from(self.buffer_bytes).unwrap_or(u32::MAX));
         entry.set_bid(buffer);
         self.tail = self.tail.wrapping_add(1);
         // SAFETY: `entries` points to the first entry of an initialised ring.
@@ -344,13 +352,13 @@ impl Buffers {
     }
 }
 
-impl Drop for Buffers {
+impl Drop for BufferRing {
     /// Only runs when the registration failed. A registered ring is never freed (see `Drop` of [`Uring`]).
     fn drop(&mut self) {
         // SAFETY: allocated by `register` with the same layout; the kernel never learned of it.
         unsafe { dealloc(self.entries.as_ptr().cast(), Self::entries_layout(self.count)) };
         // SAFETY: as above.
-        unsafe { dealloc(self.data.as_ptr(), Self::data_layout(self.count, self.bytes)) };
+        unsafe { dealloc(self.data.as_ptr(), Self::data_layout(self.count, self.buffer_bytes)) };
     }
 }
 
@@ -370,50 +378,50 @@ mod tests {
     use super::*;
 
     fn ring() -> Uring {
-        Uring::new(Options { entries: 4, completions: 8, buffers: 0, buffer_bytes: 0 }).unwrap()
+        Uring::new(DriverOptions { entries: 4, completions: 8, buffers: 0, buffer_bytes: 0 }).unwrap()
     }
 
     #[test]
-    fn more_requests_than_entries_all_complete() {
+    fn requests_beyond_queue_size_all_complete() {
         let mut ring = ring();
         let pairs: Vec<_> = (0..100).map(|_| UnixStream::pair().unwrap()).collect();
-        for (slot, (ours, _)) in pairs.iter().enumerate() {
-            ring.send(ours.as_fd(), slot, vec![7; 16], 0, slot as u64).unwrap();
+        for (slot, (local, _)) in pairs.iter().enumerate() {
+            ring.send(local.as_fd(), slot, vec![7; 16], 0, slot as u64).unwrap();
         }
-        let (mut got, mut tokens) = (Vec::new(), Vec::new());
+        let (mut completions, mut tokens) = (Vec::new(), Vec::new());
         while tokens.len() < 100 {
-            ring.enter(Some(Duration::from_secs(60)), &|_| None, &mut got).unwrap();
-            assert!(!got.is_empty(), "only {tokens:?}");
-            tokens.extend(got.drain(..).map(|c| c.token));
+            ring.submit_and_wait(Some(Duration::from_secs(60)), &|_| None, &mut completions).unwrap();
+            assert!(!completions.is_empty(), "only {tokens:?}");
+            tokens.extend(completions.drain(..).map(|c| c.token));
         }
         tokens.sort_unstable();
         assert_eq!(tokens, (0..100).collect::<Vec<_>>());
-        for (slot, (_, mut theirs)) in pairs.into_iter().enumerate() {
-            assert_eq!(ring.sent(slot), [7; 16]);
-            theirs.read_exact(&mut [0; 16]).unwrap();
+        for (slot, (_, mut remote)) in pairs.into_iter().enumerate() {
+            assert_eq!(ring.take_send_buffer(slot), [7; 16]);
+            remote.read_exact(&mut [0; 16]).unwrap();
         }
-        assert_eq!(ring.sends_open, 0);
+        assert_eq!(ring.sends_in_flight, 0);
     }
 
     #[test]
-    fn completions_taken_early_are_handed_out() {
+    fn completions_reaped_early_are_returned() {
         let mut ring = ring();
-        let (ours, _theirs) = UnixStream::pair().unwrap();
-        ring.send(ours.as_fd(), 0, vec![1; 4], 0, 42).unwrap();
-        let mut early = Vec::new();
-        ring.enter(Some(Duration::from_secs(60)), &|_| None, &mut early).unwrap();
-        ring.early = early;
-        let mut got = Vec::new();
-        // The ring has no more completions, so this call would block forever if it ignored `early`.
-        ring.enter(None, &|_| None, &mut got).unwrap();
-        assert_eq!((got.len(), got[0].token, ring.early.len()), (1, 42, 0));
-        ring.sent(0);
+        let (local, _remote) = UnixStream::pair().unwrap();
+        ring.send(local.as_fd(), 0, vec![1; 4], 0, 42).unwrap();
+        let mut early_completions = Vec::new();
+        ring.submit_and_wait(Some(Duration::from_secs(60)), &|_| None, &mut early_completions).unwrap();
+        ring.early_completions = early_completions;
+        let mut completions = Vec::new();
+        // The ring has no more completions, so this call would block forever if it ignored `early_completions`.
+        ring.submit_and_wait(None, &|_| None, &mut completions).unwrap();
+        assert_eq!((completions.len(), completions[0].token, ring.early_completions.len()), (1, 42, 0));
+        ring.take_send_buffer(0);
     }
 
     #[test]
-    fn only_what_passes_is_tried_again() {
-        let errors = |number| io::Error::from_raw_os_error(number);
-        assert!([libc::EINTR, libc::EBUSY, libc::EAGAIN].map(errors).iter().all(passes));
-        assert!(![libc::EBADF, libc::EINVAL, libc::ENXIO, libc::EFAULT].map(errors).iter().any(passes));
+    fn only_transient_errors_are_retried() {
+        let os_error = |errno| io::Error::from_raw_os_error(errno);
+        assert!([libc::EINTR, libc::EBUSY, libc::EAGAIN].map(os_error).iter().all(is_transient));
+        assert!(![libc::EBADF, libc::EINVAL, libc::ENXIO, libc::EFAULT].map(os_error).iter().any(is_transient));
     }
 }

@@ -3,7 +3,7 @@
 //! An idle connection has no buffers. Received bytes are decrypted in a buffer that all connections of the reactor share. Only an incomplete
 //! record is kept.
 //!
-//! rustls handles a session until the first handover to a new gateway program in this process. After that, [`Records`] handles it.
+//! rustls handles a session until the first reexec to a new gateway program in this process. After that, [`RecordLayer`] handles it.
 
 use std::sync::Arc;
 
@@ -11,30 +11,30 @@ use rustls::ServerConfig;
 use rustls::server::UnbufferedServerConnection;
 use rustls::unbuffered::{ConnectionState, EncodeError, EncryptError, InsufficientSizeError, UnbufferedStatus, WriteTraffic};
 
-use super::conn::End;
-use super::record::{RECORD_BYTES_MAX, Records};
-use crate::exchange::{CloseReason, Handshake, Transport};
+use super::conn::CloseRequest;
+use super::tls_record::{RECORD_BYTES_MAX, RecordLayer};
 use crate::limits::TLS_INPUT_BYTES_MAX;
+use crate::messages::{CloseReason, HandshakeGuard, Transport};
 
 mod handover;
 
 /// Type of the first record that a client sends.
 const HANDSHAKE: u8 = 22;
 /// Upper bound for the bytes that a record adds to its content. Unit: bytes.
-const RECORD_MORE: usize = 64;
+const RECORD_OVERHEAD_BYTES: usize = 64;
 
 /// Settings of the listeners with TLS.
 #[derive(Debug, Clone)]
-pub struct Secure {
+pub struct TlsConfigs {
     tcp: Arc<ServerConfig>,
     ws: Arc<ServerConfig>,
 }
 
-impl Secure {
+impl TlsConfigs {
     /// Uses one certificate for all listeners. The WebSocket listener offers `http/1.1` by ALPN, because browsers request it.
     pub fn new(certificates: &wk_tls::Certificates) -> Self {
         let config = |protocols: &[&str]| {
-            let mut config = Arc::unwrap_or_clone(certificates.server(protocols));
+            let mut config = Arc::unwrap_or_clone(certificates.server_config(protocols));
             // The keys must be exportable, to hand sessions over to a new gateway program.
             config.enable_secret_extraction = true;
             Arc::new(config)
@@ -45,7 +45,7 @@ impl Secure {
 
 /// True when enough bytes have arrived to start a session: either a complete handshake record, or bytes that cannot be one, which the session then
 /// rejects.
-pub(super) fn is_record(input: &[u8]) -> bool {
+pub(super) fn has_first_record(input: &[u8]) -> bool {
     match *input {
         [] => false,
         [HANDSHAKE, _, _, high, low, ref rest @ ..] => rest.len() >= usize::from(u16::from_be_bytes([high, low])).min(RECORD_BYTES_MAX),
@@ -61,91 +61,97 @@ pub(super) struct Tls {
     /// Encrypted bytes for the next send.
     output: Vec<u8>,
     /// The handshake is done.
-    pub(super) open: bool,
+    pub(super) established: bool,
     /// Set while the handshake is in progress.
-    pub(super) handshake: Option<Handshake>,
+    pub(super) handshake: Option<HandshakeGuard>,
     /// The `close_notify` alert still has to be sent.
-    ends: bool,
+    close_pending: bool,
 }
 
 /// Implementation that encrypts and decrypts.
 enum Session {
     Rustls(Box<UnbufferedServerConnection>),
-    Ours(Box<Records>),
+    Detached(Box<RecordLayer>),
 }
 
 impl std::fmt::Debug for Tls {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Tls").field("open", &self.open).field("input", &self.input.len()).finish_non_exhaustive()
+        f.debug_struct("Tls").field("established", &self.established).field("input", &self.input.len()).finish_non_exhaustive()
     }
 }
 
 impl Tls {
     /// Creates the state for a new TLS session.
-    pub(super) fn new(secure: Option<&Secure>, listener: Transport, handshake: Handshake) -> Result<Self, End> {
-        let config = secure.map(|secure| if listener.is_ws() { &secure.ws } else { &secure.tcp });
-        let session = config.and_then(|config| UnbufferedServerConnection::new(Arc::clone(config)).ok()).ok_or(End::TLS)?;
+    pub(super) fn new(tls_configs: Option<&TlsConfigs>, transport: Transport, handshake: HandshakeGuard) -> Result<Self, CloseRequest> {
+        let config = tls_configs.map(|tls_configs| if transport.is_ws() { &tls_configs.ws } else { &tls_configs.tcp });
+        let session = config.and_then(|config| UnbufferedServerConnection::new(Arc::clone(config)).ok()).ok_or(CloseRequest::TLS)?;
         let session = Session::Rustls(Box::new(session));
-        Ok(Self { session, input: Vec::new(), output: Vec::new(), open: false, handshake: Some(handshake), ends: false })
+        Ok(Self { session, input: Vec::new(), output: Vec::new(), established: false, handshake: Some(handshake), close_pending: false })
     }
 
     /// Buffers received bytes without processing them. Fails above [`TLS_INPUT_BYTES_MAX`].
-    pub(super) fn hold(&mut self, bytes: &[u8]) -> Result<(), End> {
+    pub(super) fn buffer_input(&mut self, bytes: &[u8]) -> Result<(), CloseRequest> {
         self.input.extend_from_slice(bytes);
-        if self.input.len() > TLS_INPUT_BYTES_MAX { Err(End::TLS) } else { Ok(()) }
+        if self.input.len() > TLS_INPUT_BYTES_MAX { Err(CloseRequest::TLS) } else { Ok(()) }
     }
 
-    /// Decrypts received bytes, and passes the plaintext of each record to `take`. `shared` is a scratch buffer.
-    pub(super) fn receive(&mut self, bytes: &[u8], shared: &mut Vec<u8>, take: impl FnMut(&[u8]) -> Result<(), End>) -> Result<(), End> {
-        shared.clear();
-        shared.append(&mut self.input);
-        shared.extend_from_slice(bytes);
-        let (used, result) = self.run(shared, take, |_, _| true);
-        self.input = shared.get(used..).unwrap_or_default().to_vec();
-        result.and_then(|()| self.hold(&[]))
+    /// Decrypts received bytes, and passes the plaintext of each record to `on_plaintext`. `scratch` is a scratch buffer.
+    pub(super) fn receive(
+        &mut self,
+        bytes: &[u8],
+        scratch: &mut Vec<u8>,
+        on_plaintext: impl FnMut(&[u8]) -> Result<(), CloseRequest>,
+    ) -> Result<(), CloseRequest> {
+        scratch.clear();
+        scratch.append(&mut self.input);
+        scratch.extend_from_slice(bytes);
+        let (consumed, result) = self.process_records(scratch, on_plaintext, |_, _| true);
+        self.input = scratch.get(consumed..).unwrap_or_default().to_vec();
+        result.and_then(|()| self.buffer_input(&[]))
     }
 
     /// True when TLS itself has something to send, such as handshake messages or an alert.
     pub(super) fn wants_send(&self) -> bool {
-        self.ends || !self.output.is_empty()
+        self.close_pending || !self.output.is_empty()
     }
 
     /// Encrypted bytes that wait for the next send.
-    pub(super) fn waiting(&self) -> &[u8] {
+    pub(super) fn pending_output(&self) -> &[u8] {
         &self.output
     }
 
     /// Requests a `close_notify` alert after the last output. Returns false if the handshake is not finished, because the alert cannot be sent then.
-    pub(super) fn end(&mut self) -> bool {
-        (self.ends, self.handshake) = (self.open, None);
-        self.open
+    pub(super) fn request_close_notify(&mut self) -> bool {
+        (self.close_pending, self.handshake) = (self.established, None);
+        self.established
     }
 
     /// Encrypts `output`. Returns the bytes for the socket, after any pending handshake bytes. `None`: the session cannot encrypt any more.
-    pub(super) fn seal(&mut self, output: &[u8]) -> Option<Vec<u8>> {
-        let ends = std::mem::take(&mut self.ends);
-        if ends || !output.is_empty() {
-            let room = output.len() + (output.len() / RECORD_BYTES_MAX + 1) * RECORD_MORE;
-            if let Session::Ours(records) = &mut self.session {
-                self.output.reserve(room);
-                let sealed = records.seal(output, &mut self.output) && (!ends || records.close(&mut self.output));
-                return sealed.then(|| std::mem::take(&mut self.output));
+    pub(super) fn encrypt(&mut self, output: &[u8]) -> Option<Vec<u8>> {
+        let close_pending = std::mem::take(&mut self.close_pending);
+        if close_pending || !output.is_empty() {
+            let space = output.len() + (output.len() / RECORD_BYTES_MAX + 1) * RECORD_OVERHEAD_BYTES;
+            if let Session::Detached(record_layer) = &mut self.session {
+                self.output.reserve(space);
+                let encrypted =
+                    record_layer.encrypt(output, &mut self.output) && (!close_pending || record_layer.write_close_notify(&mut self.output));
+                return encrypted.then(|| std::mem::take(&mut self.output));
             }
             let mut input = std::mem::take(&mut self.input);
-            let mut sealed = false;
+            let mut encrypted = false;
             // Ignore decrypted input. Complete records can be left in the buffer only if the connection has ended.
-            let (used, _) = self.run(
+            let (consumed, _) = self.process_records(
                 &mut input,
                 |_| Ok(()),
                 |traffic, out| {
-                    sealed = put(out, room, |room| Ok(traffic.encrypt(output, room)?))
-                        && (!ends || put(out, RECORD_MORE, |room| Ok(traffic.queue_close_notify(room)?)));
-                    sealed
+                    encrypted = append_with(out, space, |space| Ok(traffic.encrypt(output, space)?))
+                        && (!close_pending || append_with(out, RECORD_OVERHEAD_BYTES, |space| Ok(traffic.queue_close_notify(space)?)));
+                    encrypted
                 },
             );
-            input.drain(..used);
+            input.drain(..consumed);
             self.input = input;
-            if !sealed {
+            if !encrypted {
                 return None;
             }
         }
@@ -154,99 +160,99 @@ impl Tls {
 
     /// Processes the records in `input` until more bytes are needed. Then, if the handshake is done, it calls `write`, which may encrypt output.
     /// Returns the number of bytes used.
-    fn run(
+    fn process_records(
         &mut self,
         input: &mut [u8],
-        mut take: impl FnMut(&[u8]) -> Result<(), End>,
+        mut on_plaintext: impl FnMut(&[u8]) -> Result<(), CloseRequest>,
         mut write: impl FnMut(&mut WriteTraffic<'_, rustls::server::ServerConnectionData>, &mut Vec<u8>) -> bool,
-    ) -> (usize, Result<(), End>) {
-        let mut used = 0;
+    ) -> (usize, Result<(), CloseRequest>) {
+        let mut consumed = 0;
         loop {
             let session = match &mut self.session {
                 Session::Rustls(session) => session,
-                Session::Ours(records) => return records.open(input, &mut self.output, take),
+                Session::Detached(record_layer) => return record_layer.decrypt(input, &mut self.output, on_plaintext),
             };
-            let UnbufferedStatus { discard, state } = session.process_tls_records(input.get_mut(used..).unwrap_or_default());
-            let done = match state {
+            let UnbufferedStatus { discard, state } = session.process_tls_records(input.get_mut(consumed..).unwrap_or_default());
+            let outcome = match state {
                 Ok(ConnectionState::ReadTraffic(mut traffic)) => {
                     let mut result = Ok(());
                     while let (Ok(()), Some(Ok(record))) = (result, traffic.next_record()) {
-                        result = take(record.payload);
+                        result = on_plaintext(record.payload);
                     }
                     result.err().map(Err)
                 }
                 Ok(ConnectionState::EncodeTlsData(mut data)) => {
-                    let fits = put(&mut self.output, RECORD_MORE, |room| Ok(data.encode(room)?));
-                    (!fits).then_some(Err(End::TLS))
+                    let fits = append_with(&mut self.output, RECORD_OVERHEAD_BYTES, |buf| Ok(data.encode(buf)?));
+                    (!fits).then_some(Err(CloseRequest::TLS))
                 }
                 Ok(ConnectionState::TransmitTlsData(data)) => {
                     data.done();
                     None
                 }
                 Ok(ConnectionState::WriteTraffic(mut traffic)) => {
-                    self.open = true;
-                    let sealed = write(&mut traffic, &mut self.output);
-                    Some(if sealed { Ok(()) } else { Err(End::at_once(CloseReason::Peer)) })
+                    self.established = true;
+                    let encrypted = write(&mut traffic, &mut self.output);
+                    Some(if encrypted { Ok(()) } else { Err(CloseRequest::immediate(CloseReason::PeerClosed)) })
                 }
                 Ok(ConnectionState::BlockedHandshake | ConnectionState::Closed) => Some(Ok(())),
-                Ok(ConnectionState::PeerClosed) => Some(Err(End::after_flush(CloseReason::Peer))),
+                Ok(ConnectionState::PeerClosed) => Some(Err(CloseRequest::after_flush(CloseReason::PeerClosed))),
                 // The only other state is early data, which this server does not offer.
-                Ok(_) => Some(Err(End::TLS)),
+                Ok(_) => Some(Err(CloseRequest::TLS)),
                 Err(_) => {
-                    used += discard;
-                    self.alert(input.get_mut(used..).unwrap_or_default());
-                    return (used, Err(End::TLS));
+                    consumed += discard;
+                    self.write_alert(input.get_mut(consumed..).unwrap_or_default());
+                    return (consumed, Err(CloseRequest::TLS));
                 }
             };
-            used += discard;
-            if let Some(result) = done {
-                return (used, result);
+            consumed += discard;
+            if let Some(result) = outcome {
+                return (consumed, result);
             }
         }
     }
 
     /// After an error, appends the alert that tells the client why the session ends.
-    fn alert(&mut self, input: &mut [u8]) {
+    fn write_alert(&mut self, input: &mut [u8]) {
         let Session::Rustls(session) = &mut self.session else { return };
         if let Ok(ConnectionState::EncodeTlsData(mut data)) = session.process_tls_records(input).state {
-            put(&mut self.output, RECORD_MORE, |room| Ok(data.encode(room)?));
+            append_with(&mut self.output, RECORD_OVERHEAD_BYTES, |buf| Ok(data.encode(buf)?));
         }
     }
 }
 
 /// Reason why nothing was written.
-enum Unwritten {
+enum WriteError {
     /// The buffer is too small, and needs this size. Unit: bytes.
-    Room(usize),
-    Never,
+    BufferTooSmall(usize),
+    Fatal,
 }
 
-impl From<EncodeError> for Unwritten {
+impl From<EncodeError> for WriteError {
     fn from(err: EncodeError) -> Self {
         match err {
-            EncodeError::InsufficientSize(InsufficientSizeError { required_size }) => Self::Room(required_size),
-            EncodeError::AlreadyEncoded => Self::Never,
+            EncodeError::InsufficientSize(InsufficientSizeError { required_size }) => Self::BufferTooSmall(required_size),
+            EncodeError::AlreadyEncoded => Self::Fatal,
         }
     }
 }
 
-impl From<EncryptError> for Unwritten {
+impl From<EncryptError> for WriteError {
     fn from(err: EncryptError) -> Self {
         match err {
-            EncryptError::InsufficientSize(InsufficientSizeError { required_size }) => Self::Room(required_size),
-            EncryptError::EncryptExhausted => Self::Never,
+            EncryptError::InsufficientSize(InsufficientSizeError { required_size }) => Self::BufferTooSmall(required_size),
+            EncryptError::EncryptExhausted => Self::Fatal,
         }
     }
 }
 
-/// Lets `write` append bytes to `out`. It first gets room for `guess` bytes, and more if it asks for more. Returns false if it fails.
-fn put(out: &mut Vec<u8>, guess: usize, mut write: impl FnMut(&mut [u8]) -> Result<usize, Unwritten>) -> bool {
-    let (start, mut room) = (out.len(), guess);
+/// Lets `write` append bytes to `out`. It first gets space for `size_hint` bytes, and more if it asks for more. Returns false if it fails.
+fn append_with(out: &mut Vec<u8>, size_hint: usize, mut write: impl FnMut(&mut [u8]) -> Result<usize, WriteError>) -> bool {
+    let (start, mut capacity) = (out.len(), size_hint);
     loop {
-        out.resize(start + room, 0);
+        out.resize(start + capacity, 0);
         let written = write(out.get_mut(start..).unwrap_or_default());
         match written {
-            Err(Unwritten::Room(needed)) if needed > room => room = needed,
+            Err(WriteError::BufferTooSmall(needed)) if needed > capacity => capacity = needed,
             written => {
                 out.truncate(start + written.as_ref().copied().unwrap_or(0));
                 return written.is_ok();

@@ -10,7 +10,7 @@ use crate::limits::WS_MESSAGE_BYTES_MAX;
 /// Largest payload of a control frame. Source: RFC 6455 §5.5. Unit: bytes.
 const CONTROL_BYTES_MAX: usize = 125;
 /// Largest header of a masked frame. Unit: bytes.
-const HEAD_BYTES_MAX: usize = 14;
+const HEADER_BYTES_MAX: usize = 14;
 
 /// Result of one call of [`Decoder::next`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,15 +59,15 @@ struct Frame {
     opcode: u8,
     mask: [u8; 4],
     /// Number of payload bytes consumed so far. It determines the position in the mask.
-    taken: u64,
-    rest: u64,
+    consumed: u64,
+    remaining: u64,
 }
 
 /// Decoder of one connection.
 #[derive(Debug, Default)]
 pub struct Decoder {
-    head: [u8; HEAD_BYTES_MAX],
-    head_len: usize,
+    header: [u8; HEADER_BYTES_MAX],
+    header_len: usize,
     frame: Option<Frame>,
     /// A data message has begun and not ended.
     in_message: bool,
@@ -86,31 +86,31 @@ impl Decoder {
         loop {
             let frame = match self.frame.take() {
                 Some(frame) => frame,
-                None => match self.head(input)? {
+                None => match self.header(input)? {
                     Some(frame) => frame,
                     None => return Ok(Piece::NeedMore),
                 },
             };
-            if let Some(piece) = self.payload(frame, input, out) {
+            if let Some(piece) = self.read_payload(frame, input, out) {
                 return Ok(piece);
             }
         }
     }
 
     /// Consumes payload bytes of a frame. Returns `None` at the end of a fragment that is not the last one of its message.
-    fn payload(&mut self, mut frame: Frame, input: &mut &[u8], out: &mut Vec<u8>) -> Option<Piece> {
-        let want = usize::try_from(frame.rest).unwrap_or(usize::MAX).min(input.len());
-        let (payload, rest) = input.split_at(want);
-        *input = rest;
-        let control = frame.opcode >= 8;
-        unmask(payload, frame.mask, frame.taken, if control { &mut self.control } else { &mut *out });
-        frame.taken += want as u64;
-        frame.rest -= want as u64;
-        if frame.rest > 0 {
+    fn read_payload(&mut self, mut frame: Frame, input: &mut &[u8], out: &mut Vec<u8>) -> Option<Piece> {
+        let len = usize::try_from(frame.remaining).unwrap_or(usize::MAX).min(input.len());
+        let (payload, remaining) = input.split_at(len);
+        *input = remaining;
+        let is_control = frame.opcode >= 8;
+        unmask(payload, frame.mask, frame.consumed, if is_control { &mut self.control } else { &mut *out });
+        frame.consumed += len as u64;
+        frame.remaining -= len as u64;
+        if frame.remaining > 0 {
             self.frame = Some(frame);
-            return Some(if control || want == 0 { Piece::NeedMore } else { Piece::Data });
+            return Some(if is_control || len == 0 { Piece::NeedMore } else { Piece::Data });
         }
-        if control {
+        if is_control {
             *out = std::mem::take(&mut self.control);
             return Some(match frame.opcode {
                 8 => Piece::Close,
@@ -118,7 +118,7 @@ impl Decoder {
                 _ => Piece::Pong,
             });
         }
-        if want > 0 {
+        if len > 0 {
             // Return the data now. The next call reports the end of the frame, without consuming input.
             self.frame = Some(frame);
             return Some(Piece::Data);
@@ -132,21 +132,21 @@ impl Decoder {
 
     /// True when no frame or message is incomplete.
     pub fn is_idle(&self) -> bool {
-        !self.in_message && self.frame.is_none() && self.head_len == 0
+        !self.in_message && self.frame.is_none() && self.header_len == 0
     }
 
     /// Serializes the decoder for the program that replaces this one in the same process.
     pub fn pack(&self) -> pb::WebSocketState {
-        let Self { head, head_len, frame, in_message, message_bytes, control } = self;
-        let frame = frame.map(|Frame { fin, opcode, mask, taken, rest }| pb::WebSocketFrame {
+        let Self { header, header_len, frame, in_message, message_bytes, control } = self;
+        let frame = frame.map(|Frame { fin, opcode, mask, consumed, remaining }| pb::WebSocketFrame {
             fin,
             opcode: opcode.into(),
             mask: u32::from_be_bytes(mask),
-            taken,
-            rest,
+            taken: consumed,
+            rest: remaining,
         });
         pb::WebSocketState {
-            head: head.get(..*head_len).unwrap_or_default().to_vec().into(),
+            head: header.get(..*header_len).unwrap_or_default().to_vec().into(),
             frame,
             in_message: *in_message,
             message_bytes: *message_bytes,
@@ -157,73 +157,73 @@ impl Decoder {
     /// Restores a decoder; `None`: the state is invalid.
     pub fn unpack(state: pb::WebSocketState) -> Option<Self> {
         let pb::WebSocketState { head: bytes, frame, in_message, message_bytes, control } = state;
-        let mut head = [0; HEAD_BYTES_MAX];
-        head.get_mut(..bytes.len())?.copy_from_slice(&bytes);
+        let mut header = [0; HEADER_BYTES_MAX];
+        header.get_mut(..bytes.len())?.copy_from_slice(&bytes);
         let frame = match frame {
-            Some(pb::WebSocketFrame { fin, opcode, mask, taken, rest }) => {
-                Some(Frame { fin, opcode: u8::try_from(opcode).ok()?, mask: mask.to_be_bytes(), taken, rest })
+            Some(pb::WebSocketFrame { fin, opcode, mask, taken: consumed, rest: remaining }) => {
+                Some(Frame { fin, opcode: u8::try_from(opcode).ok()?, mask: mask.to_be_bytes(), consumed, remaining })
             }
             None => None,
         };
-        Some(Self { head, head_len: bytes.len(), frame, in_message, message_bytes, control: control.into() })
+        Some(Self { header, header_len: bytes.len(), frame, in_message, message_bytes, control: control.into() })
     }
 
     /// Reads a frame header. Returns `None` if the input ends before the header is complete.
-    fn head(&mut self, input: &mut &[u8]) -> Result<Option<Frame>, WsError> {
+    fn header(&mut self, input: &mut &[u8]) -> Result<Option<Frame>, WsError> {
         loop {
-            let need = head_need(self.head.get(..self.head_len).unwrap_or_default())?;
-            if self.head_len == need {
+            let required = required_header_len(self.header.get(..self.header_len).unwrap_or_default())?;
+            if self.header_len == required {
                 break;
             }
             let Some((byte, rest)) = input.split_first() else { return Ok(None) };
             *input = rest;
-            if let Some(place) = self.head.get_mut(self.head_len) {
-                *place = *byte;
+            if let Some(dest) = self.header.get_mut(self.header_len) {
+                *dest = *byte;
             }
-            self.head_len += 1;
+            self.header_len += 1;
         }
-        let frame = self.open_frame()?;
-        self.head_len = 0;
+        let frame = self.parse_header()?;
+        self.header_len = 0;
         Ok(Some(frame))
     }
 
-    fn open_frame(&mut self) -> Result<Frame, WsError> {
-        let [first, second, ..] = self.head;
+    fn parse_header(&mut self) -> Result<Frame, WsError> {
+        let [first, second, ..] = self.header;
         let (fin, opcode) = (first & 0x80 != 0, first & 0x0f);
-        let [.., a, b, c, d] = *self.head.get(..self.head_len).unwrap_or_default() else { return Err(WsError::Unmasked) };
-        let length = self.head.get(2..self.head_len.saturating_sub(4)).unwrap_or_default();
-        let rest = match second & 0x7f {
+        let [.., a, b, c, d] = *self.header.get(..self.header_len).unwrap_or_default() else { return Err(WsError::Unmasked) };
+        let length = self.header.get(2..self.header_len.saturating_sub(4)).unwrap_or_default();
+        let remaining = match second & 0x7f {
             126 | 127 => length.iter().fold(0, |n: u64, byte| n << 8 | u64::from(*byte)),
             small => u64::from(small),
         };
         if opcode >= 8 {
-            if !fin || rest > CONTROL_BYTES_MAX as u64 {
+            if !fin || remaining > CONTROL_BYTES_MAX as u64 {
                 return Err(WsError::Control);
             }
         } else {
             if (opcode == 0) != self.in_message {
                 return Err(WsError::Fragments);
             }
-            self.message_bytes = if opcode == 0 { self.message_bytes.saturating_add(rest) } else { rest };
+            self.message_bytes = if opcode == 0 { self.message_bytes.saturating_add(remaining) } else { remaining };
             if self.message_bytes > WS_MESSAGE_BYTES_MAX {
                 return Err(WsError::TooLong);
             }
             self.in_message = true;
         }
-        Ok(Frame { fin, opcode, mask: [a, b, c, d], taken: 0, rest })
+        Ok(Frame { fin, opcode, mask: [a, b, c, d], consumed: 0, remaining })
     }
 }
 
 /// Returns the length of the frame header that starts with these bytes, as far as it is known yet. Fails as soon as a byte is invalid.
-fn head_need(head: &[u8]) -> Result<usize, WsError> {
-    let Some(first) = head.first() else { return Ok(2) };
+fn required_header_len(header: &[u8]) -> Result<usize, WsError> {
+    let Some(first) = header.first() else { return Ok(2) };
     if first & 0x70 != 0 {
         return Err(WsError::Reserved);
     }
     if !matches!(first & 0x0f, 0..=2 | 8..=10) {
         return Err(WsError::Opcode(first & 0x0f));
     }
-    let Some(second) = head.get(1) else { return Ok(2) };
+    let Some(second) = header.get(1) else { return Ok(2) };
     if second & 0x80 == 0 {
         return Err(WsError::Unmasked);
     }
@@ -234,10 +234,10 @@ fn head_need(head: &[u8]) -> Result<usize, WsError> {
     })
 }
 
-/// Unmasks `payload` and appends it to `out`. `at` is the offset of its first byte in the frame's payload.
-fn unmask(payload: &[u8], mask: [u8; 4], at: u64, out: &mut Vec<u8>) {
+/// Unmasks `payload` and appends it to `out`. `offset` is the offset of its first byte in the frame's payload.
+fn unmask(payload: &[u8], mask: [u8; 4], offset: u64, out: &mut Vec<u8>) {
     let mut mask = mask;
-    mask.rotate_left(usize::try_from(at % 4).unwrap_or(0));
+    mask.rotate_left(usize::try_from(offset % 4).unwrap_or(0));
     let key = u64::from(u32::from_ne_bytes(mask));
     let key = key << 32 | key;
     out.reserve(payload.len());
@@ -265,7 +265,7 @@ pub enum Opcode {
 }
 
 /// Appends the header of an unmasked, unfragmented frame with `len` payload bytes.
-pub fn put_head(out: &mut Vec<u8>, opcode: Opcode, len: usize) {
+pub fn write_header(out: &mut Vec<u8>, opcode: Opcode, len: usize) {
     out.push(0x80 | opcode as u8);
     match (u8::try_from(len), u16::try_from(len)) {
         (Ok(len @ 0..=125), _) => out.push(len),
@@ -281,9 +281,9 @@ pub fn put_head(out: &mut Vec<u8>, opcode: Opcode, len: usize) {
 }
 
 /// Appends a CLOSE frame. Its status is 1001 if the server is stopping, and 1000 in all other cases (client.md §2.3).
-pub fn put_close(out: &mut Vec<u8>, going_away: bool) {
+pub fn write_close(out: &mut Vec<u8>, going_away: bool) {
     let status: u16 = if going_away { 1001 } else { 1000 };
-    put_head(out, Opcode::Close, 2);
+    write_header(out, Opcode::Close, 2);
     out.extend_from_slice(&status.to_be_bytes());
 }
 

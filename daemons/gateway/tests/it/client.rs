@@ -6,7 +6,7 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use wk_types::{ChannelType, DeviceFlag};
 use wk_wire::{Connect, Flags, SendRef, Setting, Version, encode, frame};
 
-use crate::rig::DEADLINE;
+use crate::harness::TIMEOUT;
 
 pub(crate) struct Client<S = TcpStream> {
     pub(crate) socket: S,
@@ -17,18 +17,18 @@ impl Client {
     pub(crate) fn connect(addr: SocketAddr) -> Self {
         let socket = TcpStream::connect(addr).unwrap();
         socket.set_nodelay(true).unwrap();
-        socket.set_read_timeout(Some(DEADLINE)).unwrap();
-        socket.set_write_timeout(Some(DEADLINE)).unwrap();
-        Self::over(socket)
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+        socket.set_write_timeout(Some(TIMEOUT)).unwrap();
+        Self::new(socket)
     }
 
-    pub(crate) fn finish(&self) {
+    pub(crate) fn shutdown_write(&self) {
         self.socket.shutdown(Shutdown::Write).unwrap();
     }
 }
 
 impl<S: Read + Write> Client<S> {
-    pub(crate) fn over(socket: S) -> Self {
+    pub(crate) fn new(socket: S) -> Self {
         Self { socket, buffer: Vec::new() }
     }
 
@@ -39,13 +39,13 @@ impl<S: Read + Write> Client<S> {
 
     fn fill(&mut self) -> bool {
         let mut chunk = [0; 16 << 10];
-        let got = self.socket.read(&mut chunk).expect("bytes or the end within the deadline");
-        self.buffer.extend_from_slice(&chunk[..got]);
-        got > 0
+        let len = self.socket.read(&mut chunk).expect("bytes or the end within the deadline");
+        self.buffer.extend_from_slice(&chunk[..len]);
+        len > 0
     }
 
     /// The next `len` bytes.
-    pub(crate) fn bytes(&mut self, len: usize) -> Vec<u8> {
+    pub(crate) fn read_bytes(&mut self, len: usize) -> Vec<u8> {
         while self.buffer.len() < len {
             assert!(self.fill(), "the stream ended after {:?}", self.buffer);
         }
@@ -53,20 +53,20 @@ impl<S: Read + Write> Client<S> {
     }
 
     /// The next binary frame, whole.
-    pub(crate) fn frame(&mut self) -> Vec<u8> {
+    pub(crate) fn read_frame(&mut self) -> Vec<u8> {
         loop {
             if let Some((_, total)) = frame::split(&self.buffer, 1 << 20).unwrap() {
-                return self.bytes(total);
+                return self.read_bytes(total);
             }
             assert!(self.fill(), "the stream ended after {:?}", self.buffer);
         }
     }
 
     /// The next JSON text.
-    pub(crate) fn json(&mut self) -> serde_json::Value {
+    pub(crate) fn read_json(&mut self) -> serde_json::Value {
         loop {
             if let Some(text) = wk_wire::jsonrpc::split(&self.buffer, 1 << 21).unwrap() {
-                let bytes = self.bytes(text.end);
+                let bytes = self.read_bytes(text.end);
                 return serde_json::from_slice(&bytes).unwrap();
             }
             assert!(self.fill(), "the stream ended after {:?}", self.buffer);
@@ -74,24 +74,24 @@ impl<S: Read + Write> Client<S> {
     }
 
     /// The next WebSocket frame of the server: opcode and payload.
-    pub(crate) fn ws(&mut self) -> (u8, Vec<u8>) {
-        let head = self.bytes(2);
-        assert_eq!(head[0] & 0x80, 0x80, "unfragmented");
-        let len = match head[1] {
-            126 => u64::from(u16::from_be_bytes(self.bytes(2).try_into().unwrap())),
-            127 => u64::from_be_bytes(self.bytes(8).try_into().unwrap()),
+    pub(crate) fn read_ws_frame(&mut self) -> (u8, Vec<u8>) {
+        let header = self.read_bytes(2);
+        assert_eq!(header[0] & 0x80, 0x80, "unfragmented");
+        let len = match header[1] {
+            126 => u64::from(u16::from_be_bytes(self.read_bytes(2).try_into().unwrap())),
+            127 => u64::from_be_bytes(self.read_bytes(8).try_into().unwrap()),
             len => u64::from(len),
         };
-        (head[0] & 0x0f, self.bytes(usize::try_from(len).unwrap()))
+        (header[0] & 0x0f, self.read_bytes(usize::try_from(len).unwrap()))
     }
 
     /// Returns all bytes up to the end of the stream. A reset also counts as the end, because the server may close a socket with unread input.
-    pub(crate) fn rest(&mut self) -> Vec<u8> {
+    pub(crate) fn read_to_end(&mut self) -> Vec<u8> {
         let mut chunk = [0; 64 << 10];
         loop {
             match self.socket.read(&mut chunk) {
                 Ok(0) => break,
-                Ok(got) => self.buffer.extend_from_slice(&chunk[..got]),
+                Ok(len) => self.buffer.extend_from_slice(&chunk[..len]),
                 Err(err) if err.kind() == std::io::ErrorKind::ConnectionReset => break,
                 Err(err) => panic!("no end of the stream: {err}"),
             }
@@ -100,17 +100,17 @@ impl<S: Read + Write> Client<S> {
     }
 
     /// Returns all bytes up to the end of the stream. A reset fails the test.
-    pub(crate) fn clean_rest(&mut self) -> Vec<u8> {
+    pub(crate) fn read_to_clean_eof(&mut self) -> Vec<u8> {
         while self.fill() {}
         std::mem::take(&mut self.buffer)
     }
 }
 
 pub(crate) fn connect_frame(uid: &str) -> Vec<u8> {
-    connect_version(uid, 5)
+    connect_frame_with_version(uid, 5)
 }
 
-pub(crate) fn connect_version(uid: &str, version: u8) -> Vec<u8> {
+pub(crate) fn connect_frame_with_version(uid: &str, version: u8) -> Vec<u8> {
     let mut out = Vec::new();
     let connect = Connect {
         version,
@@ -160,5 +160,5 @@ pub(crate) fn ws_frame(fin: bool, opcode: u8, payload: &[u8]) -> Vec<u8> {
     out
 }
 
-pub(crate) const UPGRADE: &[u8] = b"GET /ws HTTP/1.1\r\nHost: h\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
+pub(crate) const UPGRADE_REQUEST: &[u8] = b"GET /ws HTTP/1.1\r\nHost: h\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
     Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n";

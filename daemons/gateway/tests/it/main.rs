@@ -14,19 +14,19 @@ macro_rules! on_both {
     };
 }
 
-mod alone;
-mod bounds;
 mod client;
+mod close_events;
 mod drain;
-mod ends;
-mod exchange;
-mod forbidden;
-mod full;
+mod epoll_fallback;
+mod fd_limit;
 mod handover;
-mod pulse;
-mod rig;
-mod sealed;
-mod stream;
-mod timers;
+mod harness;
+mod io_limits;
+mod liveness;
+mod reexec;
+mod subprocess;
+mod tcp;
+mod timeouts;
 mod tls;
+mod tls_handover;
 mod ws;

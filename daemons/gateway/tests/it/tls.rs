@@ -12,272 +12,274 @@ use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, RootCertStore, StreamOwned, SupportedProtocolVersion};
 use wk_config::Reactor;
 use wk_gateway::config::Settings;
-use wk_gateway::exchange::{CloseReason, Command};
-use wk_gateway::reactor::Secure;
-use wk_testkit::authority::Authority;
-use wk_tls::{Certificates, Files};
+use wk_gateway::messages::{CloseReason, Command};
+use wk_gateway::reactor::TlsConfigs;
+use wk_testkit::cert_authority::CertAuthority;
+use wk_tls::{CertFiles, Certificates};
 
-use crate::client::{Client, UPGRADE, connect_frame, send_frame, ws_frame};
-use crate::rig::{DEADLINE, Rig, settings};
+use crate::client::{Client, UPGRADE_REQUEST, connect_frame, send_frame, ws_frame};
+use crate::harness::{Harness, TIMEOUT, settings};
 
 on_both! {
-    both_versions_chat_and_hear_the_end,
-    websockets_agree_on_http,
-    a_proxy_names_the_client_before_the_handshake,
-    bad_handshakes_end_and_harm_nobody,
+    tls12_and_tls13_carry_frames_and_close_notify,
+    wss_negotiates_http_1_1_by_alpn,
+    proxy_header_is_parsed_before_the_handshake,
+    bad_handshakes_are_closed_without_affecting_others,
     many_handshakes_at_once_all_succeed,
-    much_goes_both_ways,
-    handshakes_are_done_before_another_program_serves,
-    handshakes_that_were_held_begin_when_nothing_comes_of_it,
-    who_is_sealed_stays_when_nothing_comes_of_it,
+    large_transfers_work_in_both_directions,
+    reexec_drops_only_handshakes_in_progress,
+    held_handshakes_start_after_aborted_reexec,
+    tls_client_survives_aborted_reexec,
 }
 
-pub(crate) type Sealed = StreamOwned<ClientConnection, TcpStream>;
+pub(crate) type TlsStream = StreamOwned<ClientConnection, TcpStream>;
 
 /// One certificate for all tests.
-pub(crate) struct World {
-    pub(crate) secure: Secure,
+pub(crate) struct TlsFixture {
+    pub(crate) tls_configs: TlsConfigs,
     roots: RootCertStore,
 }
 
-pub(crate) static WORLD: LazyLock<World> = LazyLock::new(|| {
-    let (authority, dir) = (Authority::new("root").unwrap(), tempfile::tempdir().unwrap());
+pub(crate) static TLS_FIXTURE: LazyLock<TlsFixture> = LazyLock::new(|| {
+    let (authority, dir) = (CertAuthority::new("root").unwrap(), tempfile::tempdir().unwrap());
     let (chain, key) = authority.issue().unwrap();
     let file = dir.path().join("both.pem");
     std::fs::write(&file, chain + &key).unwrap();
-    let certificates = Certificates::open(Files { certificate: file.clone(), key: file }, wk_rpc::clock::unix_s());
+    let certificates = Certificates::open(CertFiles { certificate: file.clone(), key: file }, wk_rpc::clock::unix_s());
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(authority.pem().as_bytes()).unwrap()).unwrap();
-    World { secure: Secure::new(&certificates), roots }
+    TlsFixture { tls_configs: TlsConfigs::new(&certificates), roots }
 });
 
 fn session(version: &'static SupportedProtocolVersion, protocols: &[&str]) -> ClientConnection {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(&[version]).unwrap();
-    let mut config = builder.with_root_certificates(WORLD.roots.clone()).with_no_client_auth();
+    let mut config = builder.with_root_certificates(TLS_FIXTURE.roots.clone()).with_no_client_auth();
     config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
     ClientConnection::new(Arc::new(config), ServerName::try_from("localhost").unwrap()).unwrap()
 }
 
-pub(crate) fn connect(addr: SocketAddr, version: &'static SupportedProtocolVersion) -> Client<Sealed> {
-    Client::over(StreamOwned::new(session(version, &[]), Client::connect(addr).socket))
+pub(crate) fn connect(addr: SocketAddr, version: &'static SupportedProtocolVersion) -> Client<TlsStream> {
+    Client::new(StreamOwned::new(session(version, &[]), Client::connect(addr).socket))
 }
 
 /// Connects to the TLS port and logs in. Returns the client and its login event.
-pub(crate) fn logged_in(rig: &Rig) -> (Client<Sealed>, wk_gateway::exchange::Login) {
-    let mut client = connect(rig.tls, &TLS13);
+pub(crate) fn logged_in(harness: &Harness) -> (Client<TlsStream>, wk_gateway::messages::Login) {
+    let mut client = connect(harness.tls_addr, &TLS13);
     client.send(&connect_frame("ann"));
-    let login = rig.login();
-    rig.accept(&login);
-    assert_eq!(client.frame()[0] >> 4, 2);
+    let login = harness.next_login();
+    harness.accept_login(&login);
+    assert_eq!(client.read_frame()[0] >> 4, 2);
     (client, login)
 }
 
-/// In a handover to a new gateway program, a connection with an incomplete first record is passed on, but a handshake in progress cannot be. So the
+/// In a reexec to a new gateway program, a connection with an incomplete first record is passed on, but a handshake in progress cannot be. So the
 /// gateway waits for such handshakes, and delays new ones.
-fn handshakes_are_done_before_another_program_serves(on: Reactor) {
-    let (from, to) = (Rig::start(settings(on)), Rig::start(settings(on)));
-    let came = |bytes: usize| from.until(|| from.metrics.bytes_in.get() == bytes as u64);
-    let mut cut = Client::connect(from.tls);
-    let mut cut_session = session(&TLS13, &[]);
-    let silent = Client::connect(from.tls);
-    let (mut hello, mut all) = (Vec::new(), 100);
-    cut_session.write_tls(&mut hello).unwrap();
-    cut.send(&hello[..100]);
-    came(all);
-    let [mut quick, mut stuck] = [&TLS13, &TLS12].map(|version| connect(from.tls, version));
-    all += quick.socket.conn.write_tls(&mut quick.socket.sock).unwrap();
-    all += stuck.socket.conn.write_tls(&mut stuck.socket.sock).unwrap();
-    // Wait for the server's answer, which proves that the handshake has begun. The counter does not prove it, because it briefly includes handshakes
+fn reexec_drops_only_handshakes_in_progress(driver: Reactor) {
+    let (from, to) = (Harness::start(settings(driver)), Harness::start(settings(driver)));
+    let wait_for_bytes = |bytes: usize| from.wait_until(|| from.metrics.bytes_in.get() == bytes as u64);
+    let mut partial = Client::connect(from.tls_addr);
+    let mut partial_session = session(&TLS13, &[]);
+    let silent = Client::connect(from.tls_addr);
+    let (mut client_hello, mut total_bytes) = (Vec::new(), 100);
+    partial_session.write_tls(&mut client_hello).unwrap();
+    partial.send(&client_hello[..100]);
+    wait_for_bytes(total_bytes);
+    let [mut quick, mut stuck] = [&TLS13, &TLS12].map(|version| connect(from.tls_addr, version));
+    total_bytes += quick.socket.conn.write_tls(&mut quick.socket.sock).unwrap();
+    total_bytes += stuck.socket.conn.write_tls(&mut stuck.socket.sock).unwrap();
+    // Wait for the server's response, which proves that the handshake has begun. The counter does not prove it, because it briefly includes handshakes
     // that are being held back.
     assert!([&quick, &stuck].iter().all(|client| client.socket.sock.peek(&mut [0]).unwrap() == 1));
-    assert_eq!(from.shared.handshakes.under_way(), 2);
-    from.shared.handshakes.hold(true);
-    let mut late = connect(from.tls, &TLS12);
-    all += late.socket.conn.write_tls(&mut late.socket.sock).unwrap();
-    came(all);
+    assert_eq!(from.shared.handshakes.in_progress(), 2);
+    from.shared.handshakes.set_hold(true);
+    let mut late = connect(from.tls_addr, &TLS12);
+    total_bytes += late.socket.conn.write_tls(&mut late.socket.sock).unwrap();
+    wait_for_bytes(total_bytes);
     quick.send(&connect_frame("quick"));
-    let login = from.login();
-    assert_eq!(from.shared.handshakes.under_way(), 1);
+    let login = from.next_login();
+    assert_eq!(from.shared.handshakes.in_progress(), 1);
 
-    let (still, places) = crate::handover::handed_over(&from, &to);
-    assert_eq!((still.sealed, places.len()), (1, 5));
-    assert_eq!(from.shared.handshakes.under_way(), 0);
-    to.accept(&wk_gateway::exchange::Login { at: places[&login.at.conn], ..login });
-    assert_eq!(quick.frame()[0] >> 4, 2);
-    cut.send(&hello[100..]);
-    let cut = Client::over(StreamOwned::new(cut_session, cut.socket));
-    let silent = Client::over(StreamOwned::new(session(&TLS13, &[]), silent.socket));
-    for mut client in [cut, silent, late] {
+    let (frozen, locations) = crate::handover::hand_over(&from, &to);
+    assert_eq!((frozen.dropped_tls_conns, locations.len()), (1, 5));
+    assert_eq!(from.shared.handshakes.in_progress(), 0);
+    to.accept_login(&wk_gateway::messages::Login { location: locations[&login.location.conn], ..login });
+    assert_eq!(quick.read_frame()[0] >> 4, 2);
+    partial.send(&client_hello[100..]);
+    let partial = Client::new(StreamOwned::new(partial_session, partial.socket));
+    let silent = Client::new(StreamOwned::new(session(&TLS13, &[]), silent.socket));
+    for mut client in [partial, silent, late] {
         client.send(&connect_frame("other"));
-        to.accept(&to.login());
-        assert_eq!(client.frame()[0] >> 4, 2);
+        to.accept_login(&to.next_login());
+        assert_eq!(client.read_frame()[0] >> 4, 2);
     }
     // The client whose handshake was stuck is disconnected.
     assert!(stuck.socket.sock.read_to_end(&mut Vec::new()).is_ok());
     drop((quick, stuck));
     to.stop();
-    drop(still);
+    drop(frozen);
     from.stop();
 }
 
-fn handshakes_that_were_held_begin_when_nothing_comes_of_it(on: Reactor) {
-    let rig = Rig::start(settings(on));
-    rig.shared.handshakes.hold(true);
-    let mut client = connect(rig.tls, &TLS13);
-    let hello = client.socket.conn.write_tls(&mut client.socket.sock).unwrap();
-    rig.until(|| rig.metrics.bytes_in.get() == hello as u64);
-    rig.shared.handshakes.hold(false);
-    rig.reactors.subs.iter().for_each(|sub| sub.post_one(Command::Resume));
+fn held_handshakes_start_after_aborted_reexec(driver: Reactor) {
+    let harness = Harness::start(settings(driver));
+    harness.shared.handshakes.set_hold(true);
+    let mut client = connect(harness.tls_addr, &TLS13);
+    let client_hello = client.socket.conn.write_tls(&mut client.socket.sock).unwrap();
+    harness.wait_until(|| harness.metrics.bytes_in.get() == client_hello as u64);
+    harness.shared.handshakes.set_hold(false);
+    harness.reactors.sub_reactors.iter().for_each(|reactor| reactor.post_one(Command::Resume));
     client.send(&connect_frame("ann"));
-    rig.accept(&rig.login());
-    assert_eq!(client.frame()[0] >> 4, 2);
-    assert_eq!(rig.shared.handshakes.under_way(), 0);
+    harness.accept_login(&harness.next_login());
+    assert_eq!(client.read_frame()[0] >> 4, 2);
+    assert_eq!(harness.shared.handshakes.in_progress(), 0);
     drop(client);
-    rig.stop();
+    harness.stop();
 }
 
-fn who_is_sealed_stays_when_nothing_comes_of_it(on: Reactor) {
-    let rig = Rig::with(settings(on), 2);
-    let (mut client, login) = logged_in(&rig);
+fn tls_client_survives_aborted_reexec(driver: Reactor) {
+    let harness = Harness::with_reactors(settings(driver), 2);
+    let (mut client, login) = logged_in(&harness);
     let mut others = Vec::new();
-    while others.last().is_none_or(|(_, reactor)| *reactor == login.at.reactor) {
-        let mut other = Client::connect(rig.tcp);
+    while others.last().is_none_or(|(_, reactor)| *reactor == login.location.reactor) {
+        let mut other = Client::connect(harness.tcp_addr);
         other.send(&connect_frame("bob"));
-        let login = rig.login();
-        rig.accept(&login);
-        other.frame();
-        others.push((other, login.at.reactor));
+        let login = harness.next_login();
+        harness.accept_login(&login);
+        other.read_frame();
+        others.push((other, login.location.reactor));
     }
-    // Block the other reactor, so that it cannot stop and the handover is aborted.
-    let held = rig.hold_up();
+    // Block the other reactor, so that it cannot stop and the reexec is aborted.
+    let guard = harness.block_next_event();
     others.last_mut().unwrap().0.send(&send_frame(1, b"busy"));
-    rig.until(|| rig.has_held_up());
-    assert!(rig.reactors.stand_still(Duration::from_millis(200)).is_none());
-    drop(held);
+    harness.wait_until(|| harness.is_reactor_blocked());
+    assert!(harness.reactors.freeze(Duration::from_millis(200)).is_none());
+    drop(guard);
     client.send(&[0x70]);
-    assert_eq!(client.frame(), [0x80]);
+    assert_eq!(client.read_frame(), [0x80]);
     drop((client, others));
-    rig.until(|| rig.metrics.conns.get() == 0);
-    rig.stop();
+    harness.wait_until(|| harness.metrics.conns.get() == 0);
+    harness.stop();
 }
 
-fn both_versions_chat_and_hear_the_end(on: Reactor) {
-    let rig = Rig::start(settings(on));
+fn tls12_and_tls13_carry_frames_and_close_notify(driver: Reactor) {
+    let harness = Harness::start(settings(driver));
     for version in [&TLS12, &TLS13] {
-        let mut client = connect(rig.tls, version);
+        let mut client = connect(harness.tls_addr, version);
         client.send(&[connect_frame("ann"), send_frame(1, b"early")].concat());
-        let login = rig.login();
-        rig.accept(&login);
-        assert_eq!(client.frame()[0] >> 4, 2);
-        rig.sendack(&rig.send());
-        assert_eq!(client.frame()[0] >> 4, 4);
+        let login = harness.next_login();
+        harness.accept_login(&login);
+        assert_eq!(client.read_frame()[0] >> 4, 2);
+        harness.write_sendack(&harness.next_send());
+        assert_eq!(client.read_frame()[0] >> 4, 4);
         client.send(&[0x70]);
-        assert_eq!(client.frame(), [0x80]);
-        rig.write(login.at, &b"\x50\x03abc"[..]);
-        assert_eq!(client.frame(), b"\x50\x03abc");
-        rig.post(login.at, Command::Close(login.at, CloseReason::Refused));
+        assert_eq!(client.read_frame(), [0x80]);
+        harness.write(login.location, &b"\x50\x03abc"[..]);
+        assert_eq!(client.read_frame(), b"\x50\x03abc");
+        harness.post(login.location, Command::Close(login.location, CloseReason::Refused));
         // This read fails if the stream ends without a `close_notify` alert.
-        assert!(client.clean_rest().is_empty());
-        assert_eq!(rig.closed_reason(), CloseReason::Refused);
+        assert!(client.read_to_clean_eof().is_empty());
+        assert_eq!(harness.next_close_reason(), CloseReason::Refused);
     }
-    let mut json = connect(rig.tls, &TLS13);
+    let mut json = connect(harness.tls_addr, &TLS13);
     json.send(br#"{"method":"connect","id":7,"params":{"uid":"ann"}}"#);
-    rig.accept(&rig.login());
-    assert_eq!(json.json()["id"], 7);
+    harness.accept_login(&harness.next_login());
+    assert_eq!(json.read_json()["id"], 7);
     json.socket.conn.send_close_notify();
     json.socket.flush().unwrap();
-    assert_eq!(rig.closed_reason(), CloseReason::Peer);
-    assert_eq!(rig.metrics.tls_sessions.get(), 3);
-    rig.stop();
+    assert_eq!(harness.next_close_reason(), CloseReason::PeerClosed);
+    assert_eq!(harness.metrics.tls_sessions.get(), 3);
+    harness.stop();
 }
 
-/// Sends an upgrade to WebSocket, and returns the head of the answer.
-pub(crate) fn upgrade(client: &mut Client<Sealed>) -> Vec<u8> {
-    client.send(UPGRADE);
-    let mut head = Vec::new();
-    while !head.ends_with(b"\r\n\r\n") {
-        head.extend(client.bytes(1));
+/// Sends an upgrade to WebSocket, and returns the head of the response.
+pub(crate) fn upgrade(client: &mut Client<TlsStream>) -> Vec<u8> {
+    client.send(UPGRADE_REQUEST);
+    let mut response = Vec::new();
+    while !response.ends_with(b"\r\n\r\n") {
+        response.extend(client.read_bytes(1));
     }
-    head
+    response
 }
 
-fn websockets_agree_on_http(on: Reactor) {
-    let rig = Rig::start(settings(on));
-    let socket = Client::connect(rig.wss).socket;
-    let mut client = Client::over(StreamOwned::new(session(&TLS13, &["h2", "http/1.1"]), socket));
+fn wss_negotiates_http_1_1_by_alpn(driver: Reactor) {
+    let harness = Harness::start(settings(driver));
+    let socket = Client::connect(harness.wss_addr).socket;
+    let mut client = Client::new(StreamOwned::new(session(&TLS13, &["h2", "http/1.1"]), socket));
     assert!(upgrade(&mut client).starts_with(b"HTTP/1.1 101 "));
     assert_eq!(client.socket.conn.alpn_protocol(), Some(&b"http/1.1"[..]));
     client.send(&ws_frame(true, 2, &connect_frame("ann")));
-    rig.accept(&rig.login());
-    assert_eq!(client.ws().1[0] >> 4, 2);
-    rig.reactors.drain();
-    assert_eq!(client.ws(), (8, 1001_u16.to_be_bytes().to_vec()));
-    assert!(client.clean_rest().is_empty());
-    assert_eq!(rig.closed_reason(), CloseReason::Stopping);
-    rig.wait(|e| matches!(e, wk_gateway::exchange::Event::Drained(_)).then_some(()));
-    rig.reactors.join();
+    harness.accept_login(&harness.next_login());
+    assert_eq!(client.read_ws_frame().1[0] >> 4, 2);
+    harness.reactors.drain();
+    assert_eq!(client.read_ws_frame(), (8, 1001_u16.to_be_bytes().to_vec()));
+    assert!(client.read_to_clean_eof().is_empty());
+    assert_eq!(harness.next_close_reason(), CloseReason::Stopping);
+    harness.wait_for_event(|e| matches!(e, wk_gateway::messages::Event::Drained(_)).then_some(()));
+    harness.reactors.join();
 }
 
-fn a_proxy_names_the_client_before_the_handshake(on: Reactor) {
-    let rig = Rig::start(settings(on));
-    let mut plain = Client::connect(rig.tls);
+fn proxy_header_is_parsed_before_the_handshake(driver: Reactor) {
+    let harness = Harness::start(settings(driver));
+    let mut plain = Client::connect(harness.tls_addr);
     for byte in b"PROXY TCP4 203.0.113.7 10.0.0.1 5555 443\r\n" {
         plain.send(&[*byte]);
     }
-    let mut client = Client::over(StreamOwned::new(session(&TLS13, &[]), plain.socket));
+    let mut client = Client::new(StreamOwned::new(session(&TLS13, &[]), plain.socket));
     client.send(&connect_frame("ann"));
-    assert_eq!(rig.login().peer, "203.0.113.7:5555");
+    assert_eq!(harness.next_login().peer, "203.0.113.7:5555");
     drop(client);
-    rig.stop();
+    harness.stop();
 }
 
-fn bad_handshakes_end_and_harm_nobody(on: Reactor) {
-    let rig = Rig::start(Settings { first_bytes_ms: 5_000, handshake_ms: 7_000, ..settings(on) });
-    let (mut good, _) = logged_in(&rig);
-    let mut hello = Vec::new();
-    session(&TLS13, &[]).write_tls(&mut hello).unwrap();
+fn bad_handshakes_are_closed_without_affecting_others(driver: Reactor) {
+    let harness = Harness::start(Settings { first_bytes_timeout_ms: 5_000, handshake_timeout_ms: 7_000, ..settings(driver) });
+    let (mut good, _) = logged_in(&harness);
+    let mut client_hello = Vec::new();
+    session(&TLS13, &[]).write_tls(&mut client_hello).unwrap();
     // The cases: plain HTTP, a wrong handshake message, half a ClientHello, a ClientHello with nothing after it, and no bytes at all.
-    let kinds: [(&[u8], bool); 5] = [
+    let cases: [(&[u8], bool); 5] = [
         (b"GET / HTTP/1.1\r\n\r\n", true),
         (&[0x16, 3, 1, 0, 5, 9, 0, 0, 1, 7], true),
-        (&hello[..100], false),
-        (&hello, false),
+        (&client_hello[..100], false),
+        (&client_hello, false),
         (b"", false),
     ];
-    let bad = kinds.map(|(bytes, alert)| {
-        let mut bad = Client::connect(rig.tls);
+    let bad = cases.map(|(bytes, expects_alert)| {
+        let mut bad = Client::connect(harness.tls_addr);
         bad.send(bytes);
-        (bad, bytes, alert)
+        (bad, bytes, expects_alert)
     });
-    for (mut bad, bytes, alert) in bad {
-        let rest = bad.rest();
-        assert_eq!(rest.first() == Some(&21), alert, "{bytes:?}: {rest:?}");
+    for (mut bad, bytes, expects_alert) in bad {
+        let rest = bad.read_to_end();
+        assert_eq!(rest.first() == Some(&21), expects_alert, "{bytes:?}: {rest:?}");
         drop(bad);
         good.send(&[0x70]);
-        assert_eq!(good.frame(), [0x80]);
+        assert_eq!(good.read_frame(), [0x80]);
     }
-    rig.until(|| [CloseReason::Tls, CloseReason::Handshake].map(|reason| rig.metrics.closed.at(reason.index()).get()) == [2, 3]);
+    harness.wait_until(|| {
+        [CloseReason::TlsError, CloseReason::HandshakeTimeout].map(|reason| harness.metrics.closed.at(reason.index()).get()) == [2, 3]
+    });
     // A client that sends its handshake one byte at a time is also disconnected.
-    let (start, mut slow) = (Instant::now(), Client::connect(rig.wss));
+    let (start, mut slow) = (Instant::now(), Client::connect(harness.wss_addr));
     slow.socket.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
-    for byte in hello.iter().cycle() {
+    for byte in client_hello.iter().cycle() {
         if slow.socket.write_all(&[*byte]).is_err() || matches!(slow.socket.read(&mut [0; 16]), Ok(0)) {
             break;
         }
-        assert!(start.elapsed() < DEADLINE);
+        assert!(start.elapsed() < TIMEOUT);
     }
     assert!(start.elapsed() >= Duration::from_millis(6_900), "{:?}", start.elapsed());
     good.send(&[0x70]);
-    assert_eq!(good.frame(), [0x80]);
+    assert_eq!(good.read_frame(), [0x80]);
     drop(good);
-    rig.stop();
+    harness.stop();
 }
 
-fn many_handshakes_at_once_all_succeed(on: Reactor) {
-    let rig = Rig::start(settings(on));
+fn many_handshakes_at_once_all_succeed(driver: Reactor) {
+    let harness = Harness::start(settings(driver));
     // Send all ClientHellos before any client continues its handshake.
-    let mut clients: Vec<_> = (0..60).map(|n| connect(rig.tls, if n % 2 == 0 { &TLS12 } else { &TLS13 })).collect();
+    let mut clients: Vec<_> = (0..60).map(|n| connect(harness.tls_addr, if n % 2 == 0 { &TLS12 } else { &TLS13 })).collect();
     for client in &mut clients {
         client.socket.conn.write_tls(&mut client.socket.sock).unwrap();
     }
@@ -285,34 +287,34 @@ fn many_handshakes_at_once_all_succeed(on: Reactor) {
         client.send(&connect_frame(&format!("u{n}")));
     }
     for _ in 0..60 {
-        rig.accept(&rig.login());
+        harness.accept_login(&harness.next_login());
     }
     for client in &mut clients {
-        assert_eq!(client.frame()[0] >> 4, 2);
+        assert_eq!(client.read_frame()[0] >> 4, 2);
     }
     drop(clients);
-    rig.stop();
+    harness.stop();
 }
 
-fn much_goes_both_ways(on: Reactor) {
-    let rig = Rig::start(settings(on));
-    let (mut client, login) = logged_in(&rig);
+fn large_transfers_work_in_both_directions(driver: Reactor) {
+    let harness = Harness::start(settings(driver));
+    let (mut client, login) = logged_in(&harness);
     for n in 0..40 {
         client.send(&send_frame(n, &vec![b'x'; 100_000]));
-        let send = rig.send();
-        assert_eq!((send.sent.client_seq, send.sent.body.len() > 100_000), (n, true));
-        rig.sendack(&send);
-        rig.write(login.at, vec![0x50; 300_000]);
+        let send = harness.next_send();
+        assert_eq!((send.pending.client_seq, send.pending.body.len() > 100_000), (n, true));
+        harness.write_sendack(&send);
+        harness.write(login.location, vec![0x50; 300_000]);
     }
     let mut acks = 0;
-    let mut left = 40 * 300_000;
-    while left > 0 || acks < 40 {
+    let mut remaining = 40 * 300_000;
+    while remaining > 0 || acks < 40 {
         // The output consists of the frames of 300,000 bytes written above, and of SENDACKs of 19 bytes.
-        match client.bytes(1)[0] {
-            0x50 => left -= client.bytes(299_999).len() + 1,
-            _ => acks += client.bytes(18).len() / 18,
+        match client.read_bytes(1)[0] {
+            0x50 => remaining -= client.read_bytes(299_999).len() + 1,
+            _ => acks += client.read_bytes(18).len() / 18,
         }
     }
     drop(client);
-    rig.stop();
+    harness.stop();
 }

@@ -11,7 +11,7 @@ struct Config {
     greeting: String,
 }
 
-async fn answer(host: Host, message: RecvPacket) -> Result {
+async fn response(host: Host, message: RecvPacket) -> Result {
     let config: Option<Config> = host.config();
     let greeting = config.map(|config| config.greeting).unwrap_or_default();
     let text = host.open_stream(&message).await?;
@@ -31,5 +31,5 @@ async fn page(host: Host, _: Request) -> Result<Response> {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result {
     let config = Config { greeting: "You said:".into() };
-    Plugin::new("wk.plugin.echo").version("1.0.0").config(&config, &[]).receive(answer).route("GET", "/", page).run().await
+    Plugin::new("wk.plugin.echo").version("1.0.0").config(&config, &[]).receive(response).route("GET", "/", page).run().await
 }

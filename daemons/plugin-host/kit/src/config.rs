@@ -43,14 +43,14 @@ impl Config {
     }
 
     /// Merges the values from the host into the defaults.
-    pub(crate) fn with(&self, sent: &[u8]) -> Result<Value, String> {
-        let sent: Map<String, Value> = serde_json::from_slice(sent).map_err(|err| err.to_string())?;
-        let mut all = self.default.clone();
-        if let Value::Object(fields) = &mut all {
-            fields.extend(sent.into_iter().filter(|(_, value)| !value.is_null()));
+    pub(crate) fn with(&self, json: &[u8]) -> Result<Value, String> {
+        let json: Map<String, Value> = serde_json::from_slice(json).map_err(|err| err.to_string())?;
+        let mut merged = self.default.clone();
+        if let Value::Object(fields) = &mut merged {
+            fields.extend(json.into_iter().filter(|(_, value)| !value.is_null()));
         }
-        self.check.as_ref().map_or(Ok(()), |check| check(&all))?;
-        Ok(all)
+        self.check.as_ref().map_or(Ok(()), |check| check(&merged))?;
+        Ok(merged)
     }
 }
 
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[derive(Serialize, Deserialize)]
-    struct Mine {
+    struct TestConfig {
         name: String,
         key: String,
         tries: u32,
@@ -69,8 +69,8 @@ mod tests {
     }
 
     #[test]
-    fn defaults_hold_until_something_else_fits() {
-        let config = Config::of(&Mine { name: "Ann".into(), key: String::new(), tries: 3, loud: false }, &["key"]);
+    fn merges_valid_values_into_defaults() {
+        let config = Config::of(&TestConfig { name: "Ann".into(), key: String::new(), tries: 3, loud: false }, &["key"]);
         let kinds: Vec<_> = config.template().fields.into_iter().map(|field| (field.name, field.kind)).collect();
         let kinds: Vec<_> = kinds.iter().map(|(name, kind)| (name.as_str(), kind.as_str())).collect();
         assert_eq!(kinds, [("key", "secret"), ("loud", "bool"), ("name", "string"), ("tries", "number")]);

@@ -43,13 +43,13 @@ pub(crate) enum Frame {
 
 /// Removes the next frame from the front of the buffer. `None`: more bytes are needed.
 pub(crate) fn take(bytes: &mut BytesMut) -> io::Result<Option<Frame>> {
-    let Some((head, rest)) = bytes.split_first_chunk::<7>() else { return Ok(None) };
-    let [magic @ .., kind] = *head;
+    let Some((header, rest)) = bytes.split_first_chunk::<7>() else { return Ok(None) };
+    let [magic @ .., kind] = *header;
     if magic != MAGIC {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "the peer is not a plugin host"));
     }
     if kind == BEAT {
-        bytes.advance(head.len());
+        bytes.advance(header.len());
         return Ok(Some(Frame::Other));
     }
     let Some((length, rest)) = rest.split_first_chunk::<4>() else { return Ok(None) };
@@ -96,10 +96,10 @@ fn part(content: &mut Bytes, length: usize) -> Bytes {
     content.split_to(length.min(content.len()))
 }
 
-/// Creates the first frame, which names the plugin. `no`: its `plugin_no`, such as `com.example.echo`.
-pub(crate) fn connect(id: u64, no: &str) -> Bytes {
+/// Creates the first frame, which names the plugin. `plugin_no`: its `plugin_no`, such as `com.example.echo`.
+pub(crate) fn connect(id: u64, plugin_no: &str) -> Bytes {
     frame(CONNECT, id, &[], |out| {
-        put_text(out, no);
+        put_text(out, plugin_no);
         put_text(out, "");
     })
 }
@@ -116,10 +116,10 @@ pub(crate) fn response(id: u64, status: u8, body: &[u8]) -> Bytes {
     })
 }
 
-fn frame(kind: u8, id: u64, body: &[u8], fields: impl FnOnce(&mut BytesMut)) -> Bytes {
+fn frame(kind: u8, id: u64, body: &[u8], write_fields: impl FnOnce(&mut BytesMut)) -> Bytes {
     let mut content = BytesMut::new();
     content.put_u64_le(id);
-    fields(&mut content);
+    write_fields(&mut content);
     content.put_u32_le(u32::try_from(body.len()).unwrap_or(u32::MAX));
     content.put_slice(body);
     let mut out = BytesMut::with_capacity(11 + content.len());
@@ -141,7 +141,7 @@ mod tests {
 
     /// The test vectors are frames that were recorded from plugins built with the Go kit.
     #[test]
-    fn frames_are_those_of_the_protocol() {
+    fn frames_match_protocol_vectors() {
         let vectors: serde_json::Value = serde_json::from_str(include_str!("../../testdata/protocol/vectors.json")).unwrap();
         let frame = |name: &str| {
             let found = vectors["frames"].as_array().unwrap().iter().find(|frame| frame["name"] == name).unwrap();
@@ -154,11 +154,11 @@ mod tests {
         let mut bytes = BytesMut::from(frame("connack_ok").as_slice());
         bytes.extend_from_slice(&HEARTBEAT);
         bytes.extend_from_slice(&request(7, "/stop", b"x"));
-        let last = bytes.split_off(bytes.len() - 1);
+        let last_byte = bytes.split_off(bytes.len() - 1);
         assert_eq!(take(&mut bytes).unwrap(), Some(Frame::Connack { status: 0 }));
         assert_eq!(take(&mut bytes).unwrap(), Some(Frame::Other));
         assert_eq!(take(&mut bytes).unwrap(), None);
-        bytes.unsplit(last);
+        bytes.unsplit(last_byte);
         assert_eq!(take(&mut bytes).unwrap(), Some(Frame::Request { id: 7, path: "/stop".into(), body: Bytes::from_static(b"x") }));
         assert!(take(&mut BytesMut::from(b"GET / HTTP".as_slice())).is_err());
     }

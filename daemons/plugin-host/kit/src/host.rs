@@ -33,7 +33,7 @@ pub enum Error {
 impl std::fmt::Display for Error {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Refused(why) => f.write_str(why),
+            Self::Refused(reason) => f.write_str(reason),
             Self::Silent => f.write_str("the server does not answer"),
             Self::Disconnected => f.write_str("there is no connection to the server"),
         }
@@ -74,12 +74,12 @@ impl Host {
     /// [`Error`].
     pub async fn call<A: Message + Default>(&self, path: &str, request: &impl Message) -> Result<A, Error> {
         let out = lock(&self.0.out).clone().ok_or(Error::Disconnected)?;
-        let (id, (answer, answered)) = (self.next_id(), oneshot::channel());
-        lock(&self.0.waiting).insert(id, answer);
+        let (id, (response, response_rx)) = (self.next_id(), oneshot::channel());
+        lock(&self.0.waiting).insert(id, response);
         out.send(frame::request(id, path, &request.encode_to_vec())).await.map_err(|_| Error::Disconnected)?;
-        let answer = timeout(ANSWER_WITHIN, answered).await;
+        let response = timeout(ANSWER_WITHIN, response_rx).await;
         lock(&self.0.waiting).remove(&id);
-        let body = answer.map_err(|_| Error::Silent)?.map_err(|_| Error::Disconnected)??;
+        let body = response.map_err(|_| Error::Silent)?.map_err(|_| Error::Disconnected)??;
         A::decode(body).map_err(|err| Error::Refused(format!("an answer that cannot be read: {err}")))
     }
 
@@ -95,10 +95,10 @@ impl Host {
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn reply(&self, to: &RecvPacket, text: &str) -> Result<i64, Error> {
-        let from_uid = to.to_uid.clone();
-        let channel_id = to.answer_to();
-        let channel_type = to.channel_type;
+    pub async fn reply(&self, message: &RecvPacket, text: &str) -> Result<i64, Error> {
+        let from_uid = message.to_uid.clone();
+        let channel_id = message.answer_to();
+        let channel_type = message.channel_type;
         self.send(&Sending { from_uid, channel_id, channel_type, payload: text_payload(text), ..Sending::default() }).await
     }
 
@@ -106,20 +106,20 @@ impl Host {
     ///
     /// # Errors
     /// [`Error`].
-    pub async fn open_stream(&self, to: &RecvPacket) -> Result<Stream, Error> {
-        let from_uid = to.to_uid.clone();
-        let channel_id = to.answer_to();
-        let channel_type = to.channel_type;
-        let first = Sending { from_uid, channel_id, channel_type, payload: text_payload(""), ..Sending::default() };
-        let opened: StreamNo = self.call("/stream/open", &first).await?;
-        let of = Piece {
-            stream_no: opened.stream_no,
-            from_uid: first.from_uid,
-            channel_id: first.channel_id,
-            channel_type: first.channel_type,
+    pub async fn open_stream(&self, message: &RecvPacket) -> Result<Stream, Error> {
+        let from_uid = message.to_uid.clone();
+        let channel_id = message.answer_to();
+        let channel_type = message.channel_type;
+        let first_message = Sending { from_uid, channel_id, channel_type, payload: text_payload(""), ..Sending::default() };
+        let response: StreamNo = self.call("/stream/open", &first_message).await?;
+        let template = Piece {
+            stream_no: response.stream_no,
+            from_uid: first_message.from_uid,
+            channel_id: first_message.channel_id,
+            channel_type: first_message.channel_type,
             payload: Vec::new(),
         };
-        Ok(Stream { host: self.clone(), of, open: true })
+        Ok(Stream { host: self.clone(), of: template, open: true })
     }
 
     /// Returns the current configuration. `None`: it cannot be deserialized as `T`, which should be the type that was given to
@@ -146,10 +146,10 @@ impl Host {
     }
 
     pub(crate) fn answered(&self, id: u64, status: u8, body: Bytes) {
-        let answer = if status == 0 { Ok(body) } else { Err(Error::Refused(String::from_utf8_lossy(&body).into_owned())) };
-        if let Some(waits) = lock(&self.0.waiting).remove(&id) {
+        let response = if status == 0 { Ok(body) } else { Err(Error::Refused(String::from_utf8_lossy(&body).into_owned())) };
+        if let Some(response_tx) = lock(&self.0.waiting).remove(&id) {
             // The error is ignored: the caller may have given up.
-            waits.send(answer).ok();
+            response_tx.send(response).ok();
         }
     }
 
@@ -198,8 +198,8 @@ impl Stream {
 impl Drop for Stream {
     fn drop(&mut self) {
         if self.open {
-            let (host, of) = (self.host.clone(), StreamNo { stream_no: std::mem::take(&mut self.of.stream_no) });
-            tokio::spawn(async move { host.call::<()>("/stream/close", &of).await });
+            let (host, request) = (self.host.clone(), StreamNo { stream_no: std::mem::take(&mut self.of.stream_no) });
+            tokio::spawn(async move { host.call::<()>("/stream/close", &request).await });
         }
     }
 }

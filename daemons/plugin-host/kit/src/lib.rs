@@ -101,11 +101,11 @@ macro_rules! handlers {
 }
 
 impl Plugin {
-    /// Creates a plugin without handlers. `no` is its id, such as `com.example.echo`, and must be unique among all plugins.
+    /// Creates a plugin without handlers. `plugin_no` is its id, such as `com.example.echo`, and must be unique among all plugins.
     #[must_use]
-    pub fn new(no: &str) -> Self {
-        let (config, does) = Default::default();
-        Self { no: no.to_owned(), version: "0.0.0".to_owned(), priority: 0, place: None, config, does }
+    pub fn new(plugin_no: &str) -> Self {
+        let (config, handlers) = Default::default();
+        Self { no: plugin_no.to_owned(), version: "0.0.0".to_owned(), priority: 0, place: None, config, does: handlers }
     }
 
     /// Sets the version, which operators see.

@@ -16,16 +16,16 @@ impl Routes {
         self.0.is_empty()
     }
 
-    pub(crate) async fn answer(&self, host: Host, mut request: Request) -> Result<Response> {
-        let fitting: Vec<_> =
+    pub(crate) async fn response(&self, host: Host, mut request: Request) -> Result<Response> {
+        let matching: Vec<_> =
             self.0.iter().filter_map(|(method, path, handle)| Some((method, parts(path, &request.path)?, handle))).collect();
         let text = |text: &str| Response::new("text/plain; charset=utf-8", text);
-        match fitting.iter().find(|(method, ..)| **method == request.method) {
-            Some((_, parts, handle)) => {
-                request.query.extend(parts.iter().cloned());
+        match matching.iter().find(|(method, ..)| **method == request.method) {
+            Some((_, params, handle)) => {
+                request.query.extend(params.iter().cloned());
                 handle(host, request).await
             }
-            None if fitting.is_empty() => Ok(text("404 page not found").with_status(404)),
+            None if matching.is_empty() => Ok(text("404 page not found").with_status(404)),
             None => Ok(text("method not allowed").with_status(405)),
         }
     }
@@ -33,15 +33,15 @@ impl Routes {
 
 /// Matches a path against a pattern. Returns the name and the matched text for each `:name` segment. `None`: the path does not match.
 fn parts(pattern: &str, path: &str) -> Option<Vec<(String, String)>> {
-    let mut wanted = pattern.split('/');
-    let mut given = path.split('/');
-    let mut found = Vec::new();
+    let mut expected = pattern.split('/');
+    let mut actual = path.split('/');
+    let mut params = Vec::new();
     loop {
-        match (wanted.next(), given.next()) {
-            (None, None) => return Some(found),
-            (Some(wanted), Some(given)) => match wanted.strip_prefix(':') {
-                Some(name) if !given.is_empty() => found.push((name.to_owned(), given.to_owned())),
-                None if wanted == given => {}
+        match (expected.next(), actual.next()) {
+            (None, None) => return Some(params),
+            (Some(expected), Some(actual)) => match expected.strip_prefix(':') {
+                Some(name) if !actual.is_empty() => params.push((name.to_owned(), actual.to_owned())),
+                None if expected == actual => {}
                 _ => return None,
             },
             _ => return None,
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_stand_for_parts_of_a_path() {
+    fn path_pattern_captures_named_segments() {
         assert_eq!(parts("/users/:uid/x", "/users/ann/x"), Some(vec![("uid".into(), "ann".into())]));
         assert_eq!(parts("/", "/"), Some(vec![]));
         for path in ["/users//x", "/users/ann", "/users/ann/x/", "/"] {

@@ -37,21 +37,21 @@ const UNKNOWN: u8 = 2;
 pub(crate) async fn run(plugin: Plugin) -> Result {
     let (socket, folder) = plugin.place.clone().unwrap_or_else(|| place(std::env::args().skip(1)));
     let host = Host::new(plugin.config.default.clone(), folder);
-    let (mut terminated, mut interrupted) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-    let (end, mut ended) = watch::channel(false);
+    let (mut sigterm, mut sigint) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let (stop_tx, mut stop_rx) = watch::channel(false);
     // Each handler task holds a clone of the sender, so the channel closes when all tasks have ended.
-    let (busy, mut idle) = mpsc::channel::<()>(1);
-    let life = Life { plugin, host, end, busy };
+    let (busy_tx, mut idle_rx) = mpsc::channel::<()>(1);
+    let runner = Life { plugin, host, end: stop_tx, busy: busy_tx };
     // Cancel-safe: handlers run in separate tasks.
     tokio::select! {
-        () = life.keep_connected(&socket) => {}
-        _ = ended.wait_for(|ended| *ended) => {}
-        _ = terminated.recv() => {}
-        _ = interrupted.recv() => {}
+        () = runner.keep_connected(&socket) => {}
+        _ = stop_rx.wait_for(|stop_rx| *stop_rx) => {}
+        _ = sigterm.recv() => {}
+        _ = sigint.recv() => {}
     }
-    let Life { plugin, host, busy, .. } = life;
-    drop(busy);
-    timeout(FINISH_WITHIN, idle.recv()).await.ok();
+    let Life { plugin, host, busy: busy_tx, .. } = runner;
+    drop(busy_tx);
+    timeout(FINISH_WITHIN, idle_rx.recv()).await.ok();
     if let Some(stop) = &plugin.does.stop {
         stop(host, ()).await?;
     }
@@ -59,15 +59,15 @@ pub(crate) async fn run(plugin: Plugin) -> Result {
 }
 
 /// Parses `--socket PATH --sandbox FOLDER`, also with `=` or a single dash. Other arguments are ignored.
-fn place(words: impl Iterator<Item = String>) -> (PathBuf, PathBuf) {
+fn place(args: impl Iterator<Item = String>) -> (PathBuf, PathBuf) {
     let mut socket = PathBuf::from("plugin.sock");
     let mut folder = PathBuf::from(".");
-    let mut words = words;
-    while let Some(word) = words.next() {
-        let (name, value) = word.split_once('=').map_or((word.as_str(), None), |(name, value)| (name, Some(value.to_owned())));
+    let mut args = args;
+    while let Some(arg) = args.next() {
+        let (name, value) = arg.split_once('=').map_or((arg.as_str(), None), |(name, value)| (name, Some(value.to_owned())));
         match name.trim_start_matches('-') {
-            "socket" => socket = value.or_else(|| words.next()).unwrap_or_default().into(),
-            "sandbox" => folder = value.or_else(|| words.next()).unwrap_or_default().into(),
+            "socket" => socket = value.or_else(|| args.next()).unwrap_or_default().into(),
+            "sandbox" => folder = value.or_else(|| args.next()).unwrap_or_default().into(),
             _ => {}
         }
     }
@@ -85,38 +85,38 @@ impl Life {
     async fn keep_connected(&self, socket: &Path) {
         // A socket in the abstract namespace has a name that begins with `@`, and no file.
         let address = socket.to_str().and_then(|text| text.strip_prefix('@')).map_or(socket.to_owned(), |name| format!("\0{name}").into());
-        let (mut pause, mut is_set_up) = (PAUSES.0, false);
+        let (mut backoff, mut is_set_up) = (PAUSES.0, false);
         loop {
             if let Ok(stream) = UnixStream::connect(&address).await {
-                pause = PAUSES.0;
+                backoff = PAUSES.0;
                 if let Err(err) = self.talk(stream, &mut is_set_up).await {
                     say(&format!("disconnected: {err}"));
                 }
                 self.host.connected(None);
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(PAUSES.1);
+            sleep(backoff).await;
+            backoff = (backoff * 2).min(PAUSES.1);
         }
     }
 
     /// Serves one connection until it ends.
     async fn talk(&self, stream: UnixStream, is_set_up: &mut bool) -> io::Result<()> {
         let (mut read, mut write) = stream.into_split();
-        let (out, mut waiting) = mpsc::channel::<Bytes>(OUT_MAX);
+        let (out, mut out_rx) = mpsc::channel::<Bytes>(OUT_MAX);
         self.host.connected(Some(out.clone()));
-        let speak = async {
-            while let Some(frame) = waiting.recv().await {
+        let write_loop = async {
+            while let Some(frame) = out_rx.recv().await {
                 write.write_all(&frame).await?;
             }
             Ok(())
         };
-        let listen = async {
+        let read_loop = async {
             out.send(frame::connect(self.host.next_id(), &self.plugin.no)).await.ok();
             let mut bytes = BytesMut::new();
-            let mut heard = Instant::now();
+            let mut last_read_at = Instant::now();
             let mut lanes = HashMap::new();
-            let mut beat = heard + BEAT_EVERY;
-            let mut register = Some(Box::pin(self.register(is_set_up)));
+            let mut heartbeat_at = last_read_at + BEAT_EVERY;
+            let mut registration = Some(Box::pin(self.register(is_set_up)));
             loop {
                 // Cancel-safe: bytes are in the buffer or still in the socket.
                 tokio::select! {
@@ -124,17 +124,17 @@ impl Life {
                         if read? == 0 {
                             return Err(io::ErrorKind::UnexpectedEof.into());
                         }
-                        heard = Instant::now();
-                        beat = heard + BEAT_EVERY;
+                        last_read_at = Instant::now();
+                        heartbeat_at = last_read_at + BEAT_EVERY;
                     }
-                    () = sleep_until(beat) => {
-                        if heard.elapsed() >= SILENCE_MAX {
+                    () = sleep_until(heartbeat_at) => {
+                        if last_read_at.elapsed() >= SILENCE_MAX {
                             return Err(io::ErrorKind::TimedOut.into());
                         }
                         out.send(Bytes::from_static(&HEARTBEAT)).await.ok();
-                        beat = Instant::now() + BEAT_EVERY;
+                        heartbeat_at = Instant::now() + BEAT_EVERY;
                     }
-                    () = async { register.as_mut().expect("checked by the guard").await }, if register.is_some() => register = None,
+                    () = async { registration.as_mut().expect("checked by the guard").await }, if registration.is_some() => registration = None,
                 }
                 while let Some(frame) = frame::take(&mut bytes)? {
                     self.hear(frame, &out, &mut lanes)?;
@@ -143,19 +143,19 @@ impl Life {
         };
         // Cancel-safe: the connection ends when either future completes.
         tokio::select! {
-            end = listen => end,
-            end = speak => end,
+            result = read_loop => result,
+            result = write_loop => result,
         }
     }
 
     /// Registers the plugin, and retries until that succeeds. After the first registration it also calls the setup handler.
     async fn register(&self, is_set_up: &mut bool) {
-        let Plugin { no, version, priority, config, does, .. } = &self.plugin;
+        let Plugin { no: plugin_no, version, priority, config, does: handlers, .. } = &self.plugin;
         let name = std::env::current_exe().ok().and_then(|exe| Some(exe.file_name()?.to_string_lossy().into_owned()));
         let info = Info {
-            no: no.clone(),
+            no: plugin_no.clone(),
             name: name.unwrap_or_default(),
-            methods: does.methods(),
+            methods: handlers.methods(),
             version: version.clone(),
             priority: *priority,
             // Makes the host wait for the answer to `PersistAfter`, so that it knows which messages it must send again.
@@ -166,17 +166,17 @@ impl Life {
             match self.host.call::<Started>("/plugin/start", &info).await {
                 Ok(started) if started.success => {
                     self.host.lives_in(started.folder.into());
-                    let news = !started.config.is_empty() && self.configure(&started.config).is_ok();
-                    let begin = if *is_set_up { None } else { does.setup.as_ref() };
-                    let failed = match begin {
+                    let config_changed = !started.config.is_empty() && self.configure(&started.config).is_ok();
+                    let pending_setup = if *is_set_up { None } else { handlers.setup.as_ref() };
+                    let setup_error = match pending_setup {
                         Some(setup) => setup(self.host.clone(), ()).await.err(),
                         None => None,
                     };
-                    match failed {
+                    match setup_error {
                         None => {
                             // The host waits for this line before it calls the plugin, or until the warm-up time has passed.
-                            say(&format!("{no}: auth success"));
-                            if news && *is_set_up {
+                            say(&format!("{plugin_no}: auth success"));
+                            if config_changed && *is_set_up {
                                 self.tell_configured();
                             }
                             *is_set_up = true;
@@ -192,14 +192,14 @@ impl Life {
         }
     }
 
-    fn configure(&self, sent: &[u8]) -> std::result::Result<(), String> {
-        let config = self.plugin.config.with(sent);
+    fn configure(&self, json: &[u8]) -> std::result::Result<(), String> {
+        let config = self.plugin.config.with(json);
         config.map(|config| self.host.configured(config)).inspect_err(|err| say(&format!("the configuration was rejected: {err}")))
     }
 
     fn tell_configured(&self) {
-        if let Some(told) = &self.plugin.does.configured {
-            tokio::spawn(told(self.host.clone(), ()));
+        if let Some(handler) = &self.plugin.does.configured {
+            tokio::spawn(handler(self.host.clone(), ()));
         }
     }
 
@@ -221,38 +221,38 @@ impl Life {
         Ok(())
     }
 
-    /// Runs the handler of a request in a separate task, so that a panic ends only this task. `answer` has the id of the request and the queue for
+    /// Runs the handler of a request in a separate task, so that a panic ends only this task. `reply_to` has the id of the request and the queue for
     /// its response. It is `None` if the host expects no response.
-    fn serve(&self, path: &str, body: Bytes, answer: Option<(u64, mpsc::Sender<Bytes>)>, lanes: &mut Lanes) {
+    fn serve(&self, path: &str, body: Bytes, reply_to: Option<(u64, mpsc::Sender<Bytes>)>, lanes: &mut Lanes) {
         let (lane, work) = match path {
             "/stop" => (None, Some(nothing())),
             "/plugin/config_update" => {
-                let taken = self.configure(&body);
-                if taken.is_ok() {
+                let result = self.configure(&body);
+                if result.is_ok() {
                     self.tell_configured();
                 }
-                (None, Some(Box::pin(async { taken.map(|()| Bytes::new()).map_err(Into::into) }) as Answer<Bytes>))
+                (None, Some(Box::pin(async { result.map(|()| Bytes::new()).map_err(Into::into) }) as Answer<Bytes>))
             }
             _ => self.plugin.does.work(&self.host, path, body),
         };
         let Some(work) = work else {
-            if let Some((id, out)) = answer {
+            if let Some((id, out)) = reply_to {
                 out.try_send(frame::response(id, UNKNOWN, b"no such path")).ok();
             }
             return;
         };
-        let turn = lane.map(|lane| take_turn(lanes, lane));
-        let (busy, end) = (self.busy.clone(), (path == "/stop").then(|| self.end.clone()));
+        let ordering = lane.map(|lane| take_turn(lanes, lane));
+        let (busy, stop_tx) = (self.busy.clone(), (path == "/stop").then(|| self.end.clone()));
         tokio::spawn(async move {
             let _busy = busy;
-            let done = match turn {
-                Some((before, _done)) => {
-                    before.await.ok();
+            let result = match ordering {
+                Some((previous_done, _done)) => {
+                    previous_done.await.ok();
                     tokio::spawn(work).await
                 }
                 None => tokio::spawn(work).await,
             };
-            let (status, body) = match done {
+            let (status, body) = match result {
                 Ok(Ok(body)) => (OK, body),
                 Ok(Err(err)) => (FAILED, err.to_string().into()),
                 Err(_) => (FAILED, Bytes::from_static(b"the plugin has panicked")),
@@ -260,11 +260,11 @@ impl Life {
             if status != OK {
                 say(&format!("a call failed: {}", String::from_utf8_lossy(&body)));
             }
-            if let Some((id, out)) = answer {
+            if let Some((id, out)) = reply_to {
                 out.send(frame::response(id, status, &body)).await.ok();
             }
-            if let Some(end) = end {
-                end.send_replace(true);
+            if let Some(stop_tx) = stop_tx {
+                stop_tx.send_replace(true);
             }
         });
     }
@@ -276,10 +276,10 @@ type Lanes = HashMap<String, oneshot::Receiver<()>>;
 /// Adds a task to a lane. Returns a receiver that completes when the previous task has ended, and a sender that the new task must drop when it ends.
 fn take_turn(lanes: &mut Lanes, lane: String) -> (oneshot::Receiver<()>, oneshot::Sender<()>) {
     lanes.retain(|_, last| matches!(last.try_recv(), Err(oneshot::error::TryRecvError::Empty)));
-    let (done, is_done) = oneshot::channel();
+    let (done_tx, done_rx) = oneshot::channel();
     // If the lane has no previous task, return a receiver that completes at once.
-    let before = lanes.insert(lane, is_done).unwrap_or_else(|| oneshot::channel().1);
-    (before, done)
+    let previous_done = lanes.insert(lane, done_rx).unwrap_or_else(|| oneshot::channel().1);
+    (previous_done, done_tx)
 }
 
 fn nothing() -> Answer<Bytes> {
@@ -289,14 +289,14 @@ fn nothing() -> Answer<Bytes> {
 impl Does {
     /// Names of the implemented methods, as the protocol spells them.
     fn methods(&self) -> Vec<String> {
-        let does = [
+        let implemented = [
             ("Send", self.send.is_some()),
             ("PersistAfter", self.persist_after.is_some()),
             ("Receive", self.receive.is_some()),
             ("Route", !self.routes.is_empty()),
             ("ConfigUpdate", self.configured.is_some()),
         ];
-        does.into_iter().filter(|(_, does)| *does).map(|(name, _)| name.to_owned()).collect()
+        implemented.into_iter().filter(|(_, implemented)| *implemented).map(|(name, _)| name.to_owned()).collect()
     }
 
     /// Returns the lane of a request, and the future that handles it. Requests in the same lane are handled in order. The future is `None` if the
@@ -313,18 +313,18 @@ impl Does {
             "/plugin/persist_after" => {
                 let Ok(batch) = Batch::decode(body) else { return (None, None) };
                 let lane = batch.messages.first().map(|message| message.channel_id.clone());
-                let work = self.persist_after.as_ref().map(|told| told(host, batch.messages));
+                let work = self.persist_after.as_ref().map(|handler| handler(host, batch.messages));
                 (lane, work.map(|work| -> Answer<Bytes> { Box::pin(async { work.await.map(|()| Bytes::new()) }) }))
             }
             "/plugin/receive" => {
                 let Ok(message) = RecvPacket::decode(body) else { return (None, None) };
                 let lane = Some(format!("{}\n{}", message.to_uid, message.answer_to()));
-                let work = self.receive.as_ref().map(|told| told(host, message));
+                let work = self.receive.as_ref().map(|handler| handler(host, message));
                 (lane, work.map(|work| -> Answer<Bytes> { Box::pin(async { work.await.map(|()| Bytes::new()) }) }))
             }
             "/plugin/route" => {
                 let routes = self.routes.clone();
-                (None, Some(Box::pin(async move { Ok(routes.answer(host, Request::decode(body)?).await?.encode_to_vec().into()) })))
+                (None, Some(Box::pin(async move { Ok(routes.response(host, Request::decode(body)?).await?.encode_to_vec().into()) })))
             }
             _ => (None, None),
         }
@@ -342,10 +342,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_that_of_the_original() {
-        let of = |words: &[&str]| place(words.iter().map(|&word| word.to_owned()));
-        let wanted = (PathBuf::from("/run/p.sock"), PathBuf::from("/data/p"));
-        assert_eq!(of(&["--socket", "/run/p.sock", "--sandbox", "/data/p"]), wanted);
-        assert_eq!(of(&["-socket=/run/p.sock", "--new", "-sandbox=/data/p"]), wanted);
+    fn parses_command_line_like_the_go_kit() {
+        let parse = |args: &[&str]| place(args.iter().map(|&arg| arg.to_owned()));
+        let expected = (PathBuf::from("/run/p.sock"), PathBuf::from("/data/p"));
+        assert_eq!(parse(&["--socket", "/run/p.sock", "--sandbox", "/data/p"]), expected);
+        assert_eq!(parse(&["-socket=/run/p.sock", "--new", "-sandbox=/data/p"]), expected);
     }
 }

@@ -12,15 +12,15 @@ use rustix::process::{Signal, getppid, nice, set_parent_process_death_signal};
 use wk_config::Env;
 use wk_types::Exit;
 
-use crate::limits::NICE;
+use crate::limits::PLUGIN_NICE_VALUE;
 
 /// Environment variables that a daemon gets from its supervisor or from systemd, and that plugins must not see.
-const OURS: [&str; 7] =
+const DAEMON_ENV_VARS: [&str; 7] =
     ["NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "LISTEN_FDS", "LISTEN_PID", "LISTEN_FDNAMES", "CREDENTIALS_DIRECTORY"];
 
 /// Command line of the helper process that executes a plugin.
 #[derive(Debug, Clone, clap::Args)]
-pub struct Become {
+pub struct ExecArgs {
     /// Process id of the plugin host. The plugin is killed when the host ends.
     #[arg(long)]
     host: i32,
@@ -32,12 +32,12 @@ pub struct Become {
     program: Vec<OsString>,
 }
 
-impl Become {
+impl ExecArgs {
     /// Executes the program of the plugin. Returns only if this fails.
     pub fn run(self) -> ExitCode {
-        let why = self.exec();
+        let reason = self.exec();
         // The error is ignored: the host may be gone.
-        writeln!(io::stderr(), "{why}").ok();
+        writeln!(io::stderr(), "{reason}").ok();
         Exit::Failed.into()
     }
 
@@ -49,61 +49,61 @@ impl Become {
             return "the plugin host has ended".to_owned();
         }
         // Lower the priority, so that a busy plugin leaves CPU time for the node.
-        nice(NICE).ok();
+        nice(PLUGIN_NICE_VALUE).ok();
         if let Some(folder) = &self.writes
-            && let Err(err) = fence(folder)
+            && let Err(err) = restrict_writes(folder)
         {
             return format!("write access cannot be limited to {}: {err}", folder.display());
         }
-        let mut words = self.program.into_iter();
-        let program = words.next().unwrap_or_default();
-        let err = Command::new(&program).args(words).exec();
+        let mut args = self.program.into_iter();
+        let program = args.next().unwrap_or_default();
+        let err = Command::new(&program).args(args).exec();
         format!("{} cannot be executed: {err}", program.display())
     }
 }
 
 /// Limits the write access of this process to one folder. If the kernel does not support Landlock, the process can write wherever its user can.
-fn fence(folder: &Path) -> Result<(), RulesetError> {
-    let writes = AccessFs::from_write(ABI::V3);
-    let mut rules = Ruleset::default().set_compatibility(CompatLevel::BestEffort).handle_access(writes)?.create()?;
-    for (path, rights) in [(folder, writes), (Path::new("/dev/null"), AccessFs::WriteFile.into())] {
+fn restrict_writes(folder: &Path) -> Result<(), RulesetError> {
+    let write_access = AccessFs::from_write(ABI::V3);
+    let mut ruleset = Ruleset::default().set_compatibility(CompatLevel::BestEffort).handle_access(write_access)?.create()?;
+    for (path, rights) in [(folder, write_access), (Path::new("/dev/null"), AccessFs::WriteFile.into())] {
         if let Ok(path) = PathFd::new(path) {
-            rules = rules.add_rule(PathBeneath::new(path, rights))?;
+            ruleset = ruleset.add_rule(PathBeneath::new(path, rights))?;
         }
     }
-    rules.restrict_self().map(drop)
+    ruleset.restrict_self().map(drop)
 }
 
 /// Parameters for the start of a plugin.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Start<'a> {
+pub(crate) struct SpawnSpec<'a> {
     pub(crate) program: &'a Path,
     /// Address to which the plugin connects.
     pub(crate) socket: &'a str,
     /// Folder for its data.
-    pub(crate) data: &'a Path,
+    pub(crate) data_dir: &'a Path,
     /// The only folder to which the plugin can write. `None`: it can write wherever its user can.
-    pub(crate) writes: Option<&'a Path>,
+    pub(crate) writable_dir: Option<&'a Path>,
     /// Environment variables that the operator has set, as name and value.
     pub(crate) env: &'a [(String, String)],
 }
 
-impl Start<'_> {
+impl SpawnSpec<'_> {
     /// Returns the command. Spawn it on the main thread, because the kernel kills the plugin when the spawning thread ends. The plugin runs in its
     /// data folder, in its own process group, and without the daemon's own environment variables.
-    pub(crate) fn command(&self, inherited: &Env) -> tokio::process::Command {
+    pub(crate) fn command(&self, inherited_env: &Env) -> tokio::process::Command {
         // This path also works after an upgrade has replaced the file.
         let mut command = Command::new("/proc/self/exe");
         command.args(["plugin", "--host", &std::process::id().to_string()]);
-        if let Some(folder) = self.writes {
+        if let Some(folder) = self.writable_dir {
             command.arg("--writes").arg(folder);
         }
-        command.arg("--").arg(self.program).args(["--socket", self.socket, "--sandbox"]).arg(self.data);
-        for (name, _) in inherited.iter().filter(|(name, _)| name.starts_with("WK_") || OURS.contains(name)) {
+        command.arg("--").arg(self.program).args(["--socket", self.socket, "--sandbox"]).arg(self.data_dir);
+        for (name, _) in inherited_env.iter().filter(|(name, _)| name.starts_with("WK_") || DAEMON_ENV_VARS.contains(name)) {
             command.env_remove(name);
         }
-        command.env("TMPDIR", self.data).envs(self.env.iter().map(|(name, value)| (name, value)));
-        command.current_dir(self.data).process_group(0);
+        command.env("TMPDIR", self.data_dir).envs(self.env.iter().map(|(name, value)| (name, value)));
+        command.current_dir(self.data_dir).process_group(0);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command.into()
     }

@@ -8,29 +8,29 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::limits::{LINE_BYTES_MAX, OUTPUT_BYTES_PER_S};
 
-/// Calls `heard` with each line from `pipe`, until the pipe ends.
-pub(crate) async fn listen(mut pipe: impl AsyncRead + Unpin, heard: impl Fn(String)) {
+/// Calls `on_line` with each line from `pipe`, until the pipe ends.
+pub(crate) async fn read_lines(mut pipe: impl AsyncRead + Unpin, on_line: impl Fn(String)) {
     let mut bytes = BytesMut::new();
-    let (mut second, mut read) = (Instant::now(), 0);
+    let (mut window_start, mut window_bytes) = (Instant::now(), 0);
     loop {
         bytes.reserve(LINE_BYTES_MAX);
         match pipe.read_buf(&mut bytes).await {
             Ok(0) | Err(_) => break,
-            Ok(n) => read += n,
+            Ok(n) => window_bytes += n,
         }
         while let Some(line) = take_line(&mut bytes) {
-            heard(plain(&line));
+            on_line(strip_control_codes(&line));
         }
-        let next = second + Duration::from_secs(1);
-        if read >= OUTPUT_BYTES_PER_S {
-            sleep_until(next).await;
+        let window_end = window_start + Duration::from_secs(1);
+        if window_bytes >= OUTPUT_BYTES_PER_S {
+            sleep_until(window_end).await;
         }
-        if Instant::now() >= next {
-            (second, read) = (Instant::now(), 0);
+        if Instant::now() >= window_end {
+            (window_start, window_bytes) = (Instant::now(), 0);
         }
     }
     if !bytes.is_empty() {
-        heard(plain(&bytes));
+        on_line(strip_control_codes(&bytes));
     }
 }
 
@@ -45,7 +45,7 @@ fn take_line(bytes: &mut BytesMut) -> Option<BytesMut> {
 }
 
 /// Returns the text of a line without control sequences, such as colours, because they would affect the reader's terminal.
-fn plain(line: &[u8]) -> String {
+fn strip_control_codes(line: &[u8]) -> String {
     let text = String::from_utf8_lossy(line);
     let mut out = String::with_capacity(text.len());
     let mut chars = text.chars().peekable();
@@ -66,24 +66,24 @@ mod tests {
 
     use super::*;
 
-    async fn heard(text: &[u8]) -> Vec<String> {
+    async fn collect_lines(text: &[u8]) -> Vec<String> {
         let lines = Mutex::new(Vec::new());
-        listen(text, |line| lines.lock().push(line)).await;
+        read_lines(text, |line| lines.lock().push(line)).await;
         lines.into_inner()
     }
 
     #[tokio::test]
-    async fn lines_are_plain_text() {
-        let lines = heard("\u{1b}[32mINFO\u{1b}[0m\tauth success\r\n\nö\u{7}\n\u{1b}]0;title\nlast".as_bytes()).await;
+    async fn strips_control_sequences() {
+        let lines = collect_lines("\u{1b}[32mINFO\u{1b}[0m\tauth success\r\n\nö\u{7}\n\u{1b}]0;title\nlast".as_bytes()).await;
         assert_eq!(lines, ["INFO\tauth success", "", "ö", "]0;title", "last"]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_flood_is_read_slowly_and_in_pieces() {
-        let began = Instant::now();
-        let lines = heard(&vec![b'x'; OUTPUT_BYTES_PER_S * 3]).await;
+    async fn flood_is_throttled_and_split_into_lines() {
+        let started_at = Instant::now();
+        let lines = collect_lines(&vec![b'x'; OUTPUT_BYTES_PER_S * 3]).await;
         assert!(lines.iter().all(|line| line.len() <= LINE_BYTES_MAX));
         assert_eq!(lines.iter().map(String::len).sum::<usize>(), OUTPUT_BYTES_PER_S * 3);
-        assert!(began.elapsed() >= Duration::from_secs(2), "{:?}", began.elapsed());
+        assert!(started_at.elapsed() >= Duration::from_secs(2), "{:?}", started_at.elapsed());
     }
 }

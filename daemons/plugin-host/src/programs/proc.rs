@@ -7,62 +7,62 @@ use std::path::{Path, PathBuf};
 use rustix::process::{Pid, PidfdFlags, Signal, getpgid, kill_process_group, pidfd_open};
 
 /// Maximum number of processes that are counted for the memory of one plugin.
-const FAMILY_MAX: usize = 1000;
+const PROCESS_TREE_MAX: usize = 1000;
 
-fn known(pid: u32) -> Option<Pid> {
+fn to_pid(pid: u32) -> Option<Pid> {
     i32::try_from(pid).ok().and_then(Pid::from_raw)
 }
 
 /// Returns the leader of the process group of `pid`. For a child process of a plugin, this is the plugin's process.
-pub(crate) fn leader(pid: u32) -> Option<u32> {
-    let leader = getpgid(Some(known(pid)?)).ok()?;
-    u32::try_from(leader.as_raw_nonzero().get()).ok()
+pub(crate) fn group_leader(pid: u32) -> Option<u32> {
+    let pgid = getpgid(Some(to_pid(pid)?)).ok()?;
+    u32::try_from(pgid.as_raw_nonzero().get()).ok()
 }
 
-/// Sends a signal to the whole process group of `leader`. Errors are ignored, because the processes may be gone.
-pub(crate) fn signal(leader: u32, signal: Signal) {
-    if let Some(group) = known(leader) {
+/// Sends a signal to the whole process group of `pgid`. Errors are ignored, because the processes may be gone.
+pub(crate) fn signal_group(pgid: u32, signal: Signal) {
+    if let Some(group) = to_pid(pgid) {
         kill_process_group(group, signal).ok();
     }
 }
 
 /// Opens a handle to a process. Unlike a process id, it can never refer to another process.
-pub(crate) fn open(pid: u32) -> Option<OwnedFd> {
-    pidfd_open(known(pid)?, PidfdFlags::empty()).ok()
+pub(crate) fn open_pidfd(pid: u32) -> Option<OwnedFd> {
+    pidfd_open(to_pid(pid)?, PidfdFlags::empty()).ok()
 }
 
 /// Returns the program file of a process, even if the file was deleted.
-pub(crate) fn program(pid: u32) -> Option<PathBuf> {
+pub(crate) fn exe_path(pid: u32) -> Option<PathBuf> {
     let path = fs::read_link(format!("/proc/{pid}/exe")).ok()?;
     let text = path.to_str()?;
     Some(Path::new(text.strip_suffix(" (deleted)").unwrap_or(text)).to_owned())
 }
 
 /// Returns the private memory of a process and its descendants, including swapped memory but not mapped files. Unit: bytes.
-pub(crate) fn memory(pid: u32) -> u64 {
-    let (mut family, mut sum) = (vec![pid], 0);
-    let mut looked_at = 0;
-    while let Some(pid) = family.pop() {
-        looked_at += 1;
-        sum += own_memory(&fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default());
-        if looked_at + family.len() < FAMILY_MAX {
-            family.extend(children(pid));
+pub(crate) fn tree_memory_bytes(pid: u32) -> u64 {
+    let (mut pending, mut total_bytes) = (vec![pid], 0);
+    let mut visited = 0;
+    while let Some(pid) = pending.pop() {
+        visited += 1;
+        total_bytes += parse_private_bytes(&fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default());
+        if visited + pending.len() < PROCESS_TREE_MAX {
+            pending.extend(children(pid));
         }
     }
-    sum
+    total_bytes
 }
 
 fn children(pid: u32) -> Vec<u32> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-    let of_thread = |thread: fs::DirEntry| fs::read_to_string(thread.path().join("children")).unwrap_or_default();
-    threads.flat_map(|thread| of_thread(thread).split_whitespace().filter_map(|pid| pid.parse().ok()).collect::<Vec<_>>()).collect()
+    let read_children = |thread: fs::DirEntry| fs::read_to_string(thread.path().join("children")).unwrap_or_default();
+    threads.flat_map(|thread| read_children(thread).split_whitespace().filter_map(|pid| pid.parse().ok()).collect::<Vec<_>>()).collect()
 }
 
 /// Parses the private memory from `/proc/<pid>/status`. Unit: bytes.
-fn own_memory(status: &str) -> u64 {
-    let kib = |line: &str| line.split_whitespace().nth(1).and_then(|number| number.parse::<u64>().ok()).unwrap_or(0);
-    let counts = |line: &&str| line.starts_with("RssAnon:") || line.starts_with("RssShmem:") || line.starts_with("VmSwap:");
-    status.lines().filter(counts).map(kib).sum::<u64>() * 1024
+fn parse_private_bytes(status: &str) -> u64 {
+    let parse_kib = |line: &str| line.split_whitespace().nth(1).and_then(|number| number.parse::<u64>().ok()).unwrap_or(0);
+    let is_private = |line: &&str| line.starts_with("RssAnon:") || line.starts_with("RssShmem:") || line.starts_with("VmSwap:");
+    status.lines().filter(is_private).map(parse_kib).sum::<u64>() * 1024
 }
 
 #[cfg(test)]
@@ -70,15 +70,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_is_seen_with_its_children() {
-        let me = std::process::id();
-        let before = memory(me);
-        assert!(before > 0);
+    fn reads_children_leader_and_memory_of_a_process() {
+        let own_pid = std::process::id();
+        let used_bytes = tree_memory_bytes(own_pid);
+        assert!(used_bytes > 0);
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
-        assert!(children(me).contains(&child.id()));
-        assert!(program(child.id()).is_some() && leader(child.id()) == leader(me));
+        assert!(children(own_pid).contains(&child.id()));
+        assert!(exe_path(child.id()).is_some() && group_leader(child.id()) == group_leader(own_pid));
         child.kill().unwrap();
         child.wait().unwrap();
-        assert_eq!(own_memory("Name:\tx\nRssAnon:\t     100 kB\nRssFile:\t 50 kB\nRssShmem:\t 1 kB\nVmSwap:\t 3 kB\n"), 104 * 1024);
+        assert_eq!(
+            parse_private_bytes("Name:\tx\nRssAnon:\t     100 kB\nRssFile:\t 50 kB\nRssShmem:\t 1 kB\nVmSwap:\t 3 kB\n"),
+            104 * 1024
+        );
     }
 }

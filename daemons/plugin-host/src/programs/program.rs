@@ -9,29 +9,29 @@ use tokio::time::Instant;
 use wk_proto::plugin::v1 as pb;
 use wk_rpc::clock::unix_ms;
 
-use super::folder::Stamp;
-use crate::limits::{HEALTHY_AFTER, LINES_KEPT, LINES_LOGGED_PER_S};
+use super::scanner::FileMeta;
+use crate::limits::{HEALTHY_AFTER, LINES_LOGGED_PER_S, OUTPUT_LINES_MAX};
 
 const HEALTHY_AFTER_MS: i64 = HEALTHY_AFTER.as_secs().cast_signed() * 1000;
 
 /// Desired state of a program. The task that supervises the program starts and stops its process to match this state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Wish {
+pub(crate) struct DesiredState {
     /// Metadata of the file to run. `None`: the program must end permanently.
-    pub(crate) stamp: Option<Stamp>,
+    pub(crate) file_meta: Option<FileMeta>,
     /// Increases with each request for a restart.
-    pub(crate) round: u32,
+    pub(crate) restart_requests: u32,
     /// If set, the program must not run, because another program with the same `plugin_no` is running. The value is the error text.
-    pub(crate) held: Option<String>,
+    pub(crate) blocked_reason: Option<String>,
     /// Process that must be killed, and the reason.
-    pub(crate) condemned: Option<(u32, String)>,
+    pub(crate) kill_request: Option<(u32, String)>,
 }
 
-impl Wish {
-    /// True if a process that was started under the desired state `earlier` must be stopped under this one.
-    pub(crate) fn replaces(&self, earlier: &Self) -> bool {
-        let inode = |wish: &Self| wish.stamp.map(|stamp| stamp.inode);
-        inode(self) != inode(earlier) || self.round != earlier.round || self.held.is_some()
+impl DesiredState {
+    /// True if a process that was started under the desired state `previous` must be stopped under this one.
+    pub(crate) fn requires_stop(&self, previous: &Self) -> bool {
+        let inode = |desired: &Self| desired.file_meta.map(|file_meta| file_meta.inode);
+        inode(self) != inode(previous) || self.restart_requests != previous.restart_requests || self.blocked_reason.is_some()
     }
 }
 
@@ -47,39 +47,45 @@ pub(crate) struct Process {
 pub(crate) struct Program {
     /// File name.
     pub(crate) name: String,
-    pub(crate) wish: watch::Sender<Wish>,
+    pub(crate) desired: watch::Sender<DesiredState>,
     pub(crate) process: watch::Sender<Option<Process>>,
-    seen: Mutex<Seen>,
+    state: Mutex<ProgramState>,
 }
 
 #[derive(Debug)]
-struct Seen {
+struct ProgramState {
     /// `plugin_no`, known after the registration.
-    no: Option<String>,
+    plugin_no: Option<String>,
     /// Reason why the program is not running, or why it ended last time.
     error: String,
     /// Reason why the last process ended. It is still shown after the restart.
-    ended: String,
+    last_exit_reason: String,
     restarts: u32,
     lines: VecDeque<String>,
     /// Start of the current second, and the number of output lines since then. Used to limit the log rate.
-    logged: (Instant, u32),
+    log_window: (Instant, u32),
 }
 
 impl Program {
     pub(crate) fn new(name: String) -> Self {
-        let seen =
-            Seen { no: None, error: String::new(), ended: String::new(), restarts: 0, lines: VecDeque::new(), logged: (Instant::now(), 0) };
-        Self { name, wish: watch::Sender::default(), process: watch::Sender::default(), seen: Mutex::new(seen) }
+        let state = ProgramState {
+            plugin_no: None,
+            error: String::new(),
+            last_exit_reason: String::new(),
+            restarts: 0,
+            lines: VecDeque::new(),
+            log_window: (Instant::now(), 0),
+        };
+        Self { name, desired: watch::Sender::default(), process: watch::Sender::default(), state: Mutex::new(state) }
     }
 
     /// `plugin_no`, if the program has registered.
-    pub(crate) fn no(&self) -> Option<String> {
-        self.seen.lock().no.clone()
+    pub(crate) fn plugin_no(&self) -> Option<String> {
+        self.state.lock().plugin_no.clone()
     }
 
-    pub(crate) fn is_called(&self, no: &str) {
-        self.seen.lock().no = Some(no.to_owned());
+    pub(crate) fn set_plugin_no(&self, plugin_no: &str) {
+        self.state.lock().plugin_no = Some(plugin_no.to_owned());
     }
 
     pub(crate) fn pid(&self) -> Option<u32> {
@@ -87,76 +93,76 @@ impl Program {
     }
 
     pub(crate) fn error(&self) -> String {
-        self.seen.lock().error.clone()
+        self.state.lock().error.clone()
     }
 
     /// Records why the program is not running. An empty text means that this is not an error.
-    pub(crate) fn rests(&self, why: String) {
-        let mut seen = self.seen.lock();
-        (seen.error, seen.ended) = (why, String::new());
+    pub(crate) fn set_idle_reason(&self, reason: String) {
+        let mut state = self.state.lock();
+        (state.error, state.last_exit_reason) = (reason, String::new());
     }
 
-    /// Records that the process has exited or was killed. If `pause` is set, operators see that text instead of `why` until the restart.
-    pub(crate) fn died(&self, why: String, pause: Option<String>) {
-        let mut seen = self.seen.lock();
-        (seen.error, seen.ended) = (pause.unwrap_or_else(|| why.clone()), why);
-        seen.restarts += 1;
+    /// Records that the process has exited or was killed. If `backoff_message` is set, operators see that text instead of `reason` until the restart.
+    pub(crate) fn record_exit(&self, reason: String, backoff_message: Option<String>) {
+        let mut state = self.state.lock();
+        (state.error, state.last_exit_reason) = (backoff_message.unwrap_or_else(|| reason.clone()), reason);
+        state.restarts += 1;
     }
 
     /// Records the start or end of the process.
-    pub(crate) fn is_now(&self, process: Option<Process>) {
+    pub(crate) fn set_process(&self, process: Option<Process>) {
         if process.is_some() {
-            let mut seen = self.seen.lock();
-            seen.error = std::mem::take(&mut seen.ended);
+            let mut state = self.state.lock();
+            state.error = std::mem::take(&mut state.last_exit_reason);
         }
         self.process.send_replace(process);
     }
 
     /// Stores an output line, and logs it. Only a limited number of lines is logged in each second.
-    pub(crate) fn said(&self, line: String) {
-        let mut seen = self.seen.lock();
-        if seen.logged.0.elapsed() >= Duration::from_secs(1) {
-            if seen.logged.1 > LINES_LOGGED_PER_S {
-                tracing::warn!(program = self.name, lines = seen.logged.1 - LINES_LOGGED_PER_S, "lines of a plugin were left out");
+    pub(crate) fn push_output_line(&self, line: String) {
+        let mut state = self.state.lock();
+        if state.log_window.0.elapsed() >= Duration::from_secs(1) {
+            if state.log_window.1 > LINES_LOGGED_PER_S {
+                tracing::warn!(program = self.name, lines = state.log_window.1 - LINES_LOGGED_PER_S, "lines of a plugin were left out");
             }
-            seen.logged = (Instant::now(), 0);
+            state.log_window = (Instant::now(), 0);
         }
-        seen.logged.1 += 1;
-        if seen.logged.1 <= LINES_LOGGED_PER_S && !line.is_empty() {
+        state.log_window.1 += 1;
+        if state.log_window.1 <= LINES_LOGGED_PER_S && !line.is_empty() {
             tracing::info!(program = self.name, line, "plugin");
         }
-        if seen.lines.len() == LINES_KEPT {
-            seen.lines.pop_front();
+        if state.lines.len() == OUTPUT_LINES_MAX {
+            state.lines.pop_front();
         }
-        seen.lines.push_back(line);
+        state.lines.push_back(line);
     }
 
     /// Returns the last lines, oldest first.
-    pub(crate) fn lines(&self, count: usize) -> Vec<String> {
-        let seen = self.seen.lock();
-        seen.lines.iter().skip(seen.lines.len().saturating_sub(count)).cloned().collect()
+    pub(crate) fn last_lines(&self, count: usize) -> Vec<String> {
+        let state = self.state.lock();
+        state.lines.iter().skip(state.lines.len().saturating_sub(count)).cloned().collect()
     }
 
     /// Adds information about the program to its plugin.
     pub(crate) fn describe(&self, plugin: &mut pb::Plugin) {
-        let (process, seen) = (*self.process.borrow(), self.seen.lock());
+        let (process, state) = (*self.process.borrow(), self.state.lock());
         plugin.name.clone_from(&self.name);
-        (plugin.restarts, plugin.external) = (seen.restarts, false);
+        (plugin.restarts, plugin.external) = (state.restarts, false);
         if let Some(process) = process {
             (plugin.pid, plugin.started_at_ms) = (process.pid, process.started_at_ms);
         }
         let status = match plugin.status() {
             status @ (pb::Status::Running | pb::Status::Disabled) => status,
             _ if process.is_some() => pb::Status::Starting,
-            _ if !seen.error.is_empty() => pb::Status::Error,
+            _ if !state.error.is_empty() => pb::Status::Error,
             status => status,
         };
         plugin.set_status(status);
         // If the plugin already shows the error of a call, keep it, because it is newer. Hide the previous crash once the process has run for a
         // while.
-        let healthy = process.is_some_and(|process| unix_ms() - process.started_at_ms >= HEALTHY_AFTER_MS);
-        if plugin.last_error.is_empty() && !healthy {
-            plugin.last_error.clone_from(&seen.error);
+        let is_healthy = process.is_some_and(|process| unix_ms() - process.started_at_ms >= HEALTHY_AFTER_MS);
+        if plugin.last_error.is_empty() && !is_healthy {
+            plugin.last_error.clone_from(&state.error);
         }
     }
 }
@@ -166,35 +172,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_shows_why_it_does_not_run() {
+    fn describe_reports_status_and_last_error() {
         let program = Program::new("a.wkp".into());
-        let shown = |status: pb::Status| {
+        let status_of = |status: pb::Status| {
             let mut plugin = pb::Plugin { status: status.into(), ..pb::Plugin::default() };
             program.describe(&mut plugin);
             (plugin.status(), plugin.last_error)
         };
-        assert_eq!(shown(pb::Status::Offline), (pb::Status::Offline, String::new()));
-        program.died("it ended with code 2".into(), Some("crash loop".into()));
-        assert_eq!(shown(pb::Status::Offline), (pb::Status::Error, "crash loop".into()));
-        program.is_now(Some(Process { pid: 7, started_at_ms: unix_ms() }));
-        assert_eq!(shown(pb::Status::Offline), (pb::Status::Starting, "it ended with code 2".into()));
-        assert_eq!(shown(pb::Status::Running), (pb::Status::Running, "it ended with code 2".into()));
+        assert_eq!(status_of(pb::Status::Offline), (pb::Status::Offline, String::new()));
+        program.record_exit("it ended with code 2".into(), Some("crash loop".into()));
+        assert_eq!(status_of(pb::Status::Offline), (pb::Status::Error, "crash loop".into()));
+        program.set_process(Some(Process { pid: 7, started_at_ms: unix_ms() }));
+        assert_eq!(status_of(pb::Status::Offline), (pb::Status::Starting, "it ended with code 2".into()));
+        assert_eq!(status_of(pb::Status::Running), (pb::Status::Running, "it ended with code 2".into()));
         program.process.send_replace(Some(Process { pid: 7, started_at_ms: unix_ms() - HEALTHY_AFTER_MS }));
-        assert_eq!(shown(pb::Status::Running), (pb::Status::Running, String::new()), "long ago");
-        program.is_now(None);
-        program.rests("it is not executable".into());
-        assert_eq!(shown(pb::Status::Offline).1, "it is not executable");
-        program.is_now(Some(Process { pid: 8, started_at_ms: unix_ms() }));
-        assert_eq!(shown(pb::Status::Offline), (pb::Status::Starting, String::new()));
+        assert_eq!(status_of(pb::Status::Running), (pb::Status::Running, String::new()), "long ago");
+        program.set_process(None);
+        program.set_idle_reason("it is not executable".into());
+        assert_eq!(status_of(pb::Status::Offline).1, "it is not executable");
+        program.set_process(Some(Process { pid: 8, started_at_ms: unix_ms() }));
+        assert_eq!(status_of(pb::Status::Offline), (pb::Status::Starting, String::new()));
     }
 
     #[test]
-    fn the_newest_lines_are_kept() {
+    fn retains_only_the_newest_output_lines() {
         let program = Program::new("a.wkp".into());
-        for n in 0..LINES_KEPT + 5 {
-            program.said(n.to_string());
+        for n in 0..OUTPUT_LINES_MAX + 5 {
+            program.push_output_line(n.to_string());
         }
-        assert_eq!(program.lines(2), [(LINES_KEPT + 3).to_string(), (LINES_KEPT + 4).to_string()]);
-        assert_eq!(program.lines(usize::MAX).len(), LINES_KEPT);
+        assert_eq!(program.last_lines(2), [(OUTPUT_LINES_MAX + 3).to_string(), (OUTPUT_LINES_MAX + 4).to_string()]);
+        assert_eq!(program.last_lines(usize::MAX).len(), OUTPUT_LINES_MAX);
     }
 }

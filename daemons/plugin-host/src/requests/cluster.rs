@@ -3,12 +3,12 @@
 use serde::Deserialize;
 use wk_proto::wkplugin as kit;
 
-use super::Refusal;
+use super::RequestError;
 use crate::host::Host;
 
-/// Answer of `/cluster/info`, which omits fields that are 0 or empty.
+/// Response of `/cluster/info`, which omits fields that are 0 or empty.
 #[derive(Deserialize)]
-struct Info {
+struct ClusterInfo {
     nodes: Vec<Node>,
     slots: Vec<Slot>,
 }
@@ -32,25 +32,31 @@ struct Slot {
     replicas: Vec<u64>,
 }
 
-pub(super) async fn config(host: &Host) -> Result<kit::ClusterConfig, Refusal> {
-    let info: Info = host.node_api().get("/cluster/info").await?;
-    let node = |n: Node| kit::Node { id: n.id, cluster_addr: n.cluster_addr, api_server_addr: n.api_server_addr, online: n.online };
-    let slot = |s: Slot| kit::Slot { id: s.id, leader: s.leader, term: s.term, replicas: s.replicas };
-    let mut config =
-        kit::ClusterConfig { nodes: info.nodes.into_iter().map(node).collect(), slots: info.slots.into_iter().map(slot).collect() };
-    config.nodes.sort_unstable_by_key(|node| node.id);
-    config.slots.sort_unstable_by_key(|slot| slot.id);
+pub(super) async fn config(host: &Host) -> Result<kit::ClusterConfig, RequestError> {
+    let cluster_info: ClusterInfo = host.node_api().get("/cluster/info").await?;
+    let to_node =
+        |node: Node| kit::Node { id: node.id, cluster_addr: node.cluster_addr, api_server_addr: node.api_server_addr, online: node.online };
+    let to_slot = |slot: Slot| kit::Slot { id: slot.id, leader: slot.leader, term: slot.term, replicas: slot.replicas };
+    let mut config = kit::ClusterConfig {
+        nodes: cluster_info.nodes.into_iter().map(to_node).collect(),
+        slots: cluster_info.slots.into_iter().map(to_slot).collect(),
+    };
+    config.nodes.sort_unstable_by_key(|to_node| to_node.id);
+    config.slots.sort_unstable_by_key(|to_slot| to_slot.id);
     Ok(config)
 }
 
-/// Returns the node on which each channel is. The answer is always this node.
-pub(super) fn belongs(host: &Host, request: kit::ClusterChannelBelongNodeReq) -> Result<kit::ClusterChannelBelongNodeBatchResp, Refusal> {
+/// Returns the node on which each channel is. The response is always this node.
+pub(super) fn channel_nodes(
+    host: &Host,
+    request: kit::ClusterChannelBelongNodeReq,
+) -> Result<kit::ClusterChannelBelongNodeBatchResp, RequestError> {
     if request.channels.is_empty() {
-        return Err(Refusal::error("channels is empty"));
+        return Err(RequestError::new("channels is empty"));
     }
     if request.channels.iter().any(|channel| channel.channel_id.trim().is_empty()) {
-        return Err(Refusal::error("channelId is empty"));
+        return Err(RequestError::new("channelId is empty"));
     }
-    let all = kit::ClusterChannelBelongNodeResp { node_id: host.node().0.into(), channels: request.channels };
-    Ok(kit::ClusterChannelBelongNodeBatchResp { cluster_channel_belong_node_resps: vec![all] })
+    let local = kit::ClusterChannelBelongNodeResp { node_id: host.node().0.into(), channels: request.channels };
+    Ok(kit::ClusterChannelBelongNodeBatchResp { cluster_channel_belong_node_resps: vec![local] })
 }

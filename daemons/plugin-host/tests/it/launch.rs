@@ -19,7 +19,7 @@ use wk_config::Config;
 use wk_proto::lifecycle::v1::ActivateRequest;
 use wk_proto::lifecycle::v1::lifecycle_client::LifecycleClient;
 
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn sealed_config(config: &Config) -> OwnedFd {
     let mut file = File::from(memfd_create("config", MemfdFlags::ALLOW_SEALING | MemfdFlags::CLOEXEC).unwrap());
@@ -29,14 +29,14 @@ fn sealed_config(config: &Config) -> OwnedFd {
 }
 
 /// Starts the process like a supervisor. Returns it with its health socket.
-pub(crate) fn supervised(dir: &Path, errors: Stdio) -> (Child, PathBuf) {
+pub(crate) fn spawn_supervised(dir: &Path, stderr: Stdio) -> (Child, PathBuf) {
     // Keep all data in the test's own folder, and not in the user's home folder.
     let config = Config { root_dir: dir.join("root").display().to_string(), ..Config::default() };
-    configured(dir, errors, &config)
+    spawn_with_config(dir, stderr, &config)
 }
 
-/// Like [`supervised`], with a configuration.
-pub(crate) fn configured(dir: &Path, errors: Stdio, config: &Config) -> (Child, PathBuf) {
+/// Like [`spawn_supervised`], with a configuration.
+pub(crate) fn spawn_with_config(dir: &Path, stderr: Stdio, config: &Config) -> (Child, PathBuf) {
     let (health, link) = (dir.join("h.sock"), dir.join("l.sock"));
     let fds: Vec<OwnedFd> =
         vec![sealed_config(config), UnixListener::bind(&health).unwrap().into(), UnixListener::bind(&link).unwrap().into()];
@@ -49,33 +49,33 @@ pub(crate) fn configured(dir: &Path, errors: Stdio, config: &Config) -> (Child, 
         .env("WK_LISTEN_FDNAMES", "config:health:link")
         .env("WK_RUNTIME", dir)
         .env("WK_SLOTS", "1")
-        .stderr(errors)
+        .stderr(stderr)
         .spawn()
         .unwrap();
     (child, health)
 }
 
 #[tokio::test]
-async fn a_supervised_launch_waits_for_activation() {
+async fn supervised_launch_waits_for_activation() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut child, health) = supervised(dir.path(), Stdio::null());
+    let (mut child, health) = spawn_supervised(dir.path(), Stdio::null());
     // The kernel queues the connection until the child accepts it, so no polling is needed.
     let channel = wk_rpc::dial(&health).await.unwrap();
     let mut client = HealthClient::new(channel.clone());
-    let response = timeout(DEADLINE, client.watch(HealthCheckRequest { service: "wk.ready".into() })).await.unwrap().unwrap();
+    let response = timeout(TIMEOUT, client.watch(HealthCheckRequest { service: "wk.ready".into() })).await.unwrap().unwrap();
     assert_eq!(response.metadata().get("wk-instance").unwrap(), "plugin-host@0/4/00000000000000ab");
     let mut ready = response.into_inner();
     assert_eq!(ready.message().await.unwrap().unwrap().status, 2, "not serving before activation");
     LifecycleClient::new(channel).activate(ActivateRequest {}).await.unwrap();
-    assert_eq!(timeout(DEADLINE, ready.message()).await.unwrap().unwrap().unwrap().status, 1);
+    assert_eq!(timeout(TIMEOUT, ready.message()).await.unwrap().unwrap().unwrap().status, 1);
     kill(Pid::from_raw(i32::try_from(child.id()).unwrap()), Signal::SIGTERM).unwrap();
-    let ended = tokio::task::spawn_blocking(move || child.wait().unwrap());
-    assert_eq!(timeout(DEADLINE, ended).await.unwrap().unwrap().code(), Some(0));
+    let exit = tokio::task::spawn_blocking(move || child.wait().unwrap());
+    assert_eq!(timeout(TIMEOUT, exit).await.unwrap().unwrap().code(), Some(0));
 }
 
 /// The supervisor does not restart a daemon after exit code 64. This test covers all daemons, because they share the parser of the command line.
 #[test]
-fn a_wrong_command_line_is_a_usage_error() {
-    let code = |word: &str| Command::new(env!("CARGO_BIN_EXE_wk-plugin-host")).arg(word).output().unwrap().status.code();
-    assert_eq!((code("--nonsense"), code("--version")), (Some(64), Some(0)));
+fn invalid_command_line_is_a_usage_error() {
+    let exit_code = |arg: &str| Command::new(env!("CARGO_BIN_EXE_wk-plugin-host")).arg(arg).output().unwrap().status.code();
+    assert_eq!((exit_code("--nonsense"), exit_code("--version")), (Some(64), Some(0)));
 }

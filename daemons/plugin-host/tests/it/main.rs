@@ -2,7 +2,7 @@
 #![expect(clippy::unwrap_used, reason = "helpers of tests fail the test")]
 
 mod drain;
-mod guests;
+mod kit_plugins;
 mod launch;
-mod plugin;
+mod mock_plugin;
 mod programs;

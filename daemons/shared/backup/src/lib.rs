@@ -6,8 +6,8 @@
 //! | the files | in the order of the manifest |
 //! | `sums.json` | a CRC32C of each MiB of each file |
 //!
-//! `wk-cluster` streams the backup with a [`Writer`]. [`whole_size`] returns the size in advance. `wkctl` reads the backup with a [`Reader`].
-//! A restore leaves a [`Note`], which `wk-cluster` reads at its next start.
+//! `wk-cluster` streams the backup with a [`Writer`]. [`total_size`] returns the size in advance. `wkctl` reads the backup with a [`Reader`].
+//! A restore leaves a [`RestoreMarker`], which `wk-cluster` reads at its next start.
 //!
 //! Invariants
 //! - The manifest, the files and their checksums determine every byte. So damage is detected at any position, and reported with the file name.
@@ -18,14 +18,14 @@
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
-mod frame;
+mod framing;
 mod manifest;
 mod reader;
 mod writer;
 
-pub use manifest::{ASIDE, FORMAT, File, Manifest, ManifestError, Note, Since};
-pub use reader::{CheckResult, Damage, Fault, ReadError, Reader};
-pub use writer::{Writer, whole_size};
+pub use manifest::{BaseBackup, FORMAT_VERSION, FileEntry, Manifest, ManifestError, RESTORE_TEMP_DIR, RestoreMarker};
+pub use reader::{CheckResult, Damage, DamageKind, ReadError, Reader};
+pub use writer::{Writer, total_size};
 
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,4 @@
-//! Description of a backup, and the note that a restore leaves for the first start.
+//! Description of a backup, and the marker that a restore leaves for the first start.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,19 +7,19 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::frame::{MANIFEST, SUMS};
+use crate::framing::{CHECKSUMS_NAME, MANIFEST_NAME};
 
 /// Format that this release writes, and the newest one that it can read.
-pub const FORMAT: u32 = 1;
+pub const FORMAT_VERSION: u32 = 1;
 
 /// Temporary folder of a restore. It is inside the target folder, so that disk and permissions are the same.
 /// At the end of the restore, its files are moved into the target folder.
-pub const ASIDE: &str = "restore.part";
+pub const RESTORE_TEMP_DIR: &str = "restore.part";
 
 /// The first member of a backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// Format of the file: [`FORMAT`].
+    /// Format of the file: [`FORMAT_VERSION`].
     pub format: u32,
     /// Release that created the backup.
     pub version: String,
@@ -30,44 +30,49 @@ pub struct Manifest {
     /// Feature level of the node's data (`docs/storage.md` §6).
     pub features: u32,
     /// The backup contains everything that was acknowledged before this time. Unit: ms since 1970.
-    pub moment_ms: u64,
+    #[serde(rename = "moment_ms")]
+    pub created_at_ms: u64,
     /// Upper bound of the timestamps in all message ids issued so far. Unit: ms since 1970.
-    pub ids_ms: u64,
+    #[serde(rename = "ids_ms")]
+    pub id_time_max_ms: u64,
     /// Only for an incremental backup: the full backup that it is based on, and the table files that it needs from that backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub since: Option<Since>,
+    #[serde(rename = "since")]
+    pub base: Option<BaseBackup>,
     /// Security settings that were active on the node (`wk_config::Config::protections`), whether set by file, environment or flag.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub protections: Vec<String>,
     /// Files of the backup, in their order.
-    pub files: Vec<File>,
+    pub files: Vec<FileEntry>,
 }
 
 /// Files that an incremental backup needs from a full backup of the same cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Since {
+pub struct BaseBackup {
     /// Time of the full backup. Unit: ms since 1970.
-    pub moment_ms: u64,
+    #[serde(rename = "moment_ms")]
+    pub created_at_ms: u64,
     /// Files of the full backup that are needed.
-    pub files: Vec<File>,
+    pub files: Vec<FileEntry>,
 }
 
 /// A file of a backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct File {
+pub struct FileEntry {
     /// Path below the data folder (`cluster/data/000123.sst`), or below `plugins/` or `config/`.
     pub name: String,
     /// Size of the file. Unit: bytes.
     pub bytes: u64,
     /// True when the file is executable.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub program: bool,
+    #[serde(rename = "program")]
+    pub executable: bool,
 }
 
-impl File {
+impl FileEntry {
     /// Creates the entry of a file that is not executable.
     pub fn new(name: impl Into<String>, bytes: u64) -> Self {
-        Self { name: name.into(), bytes, program: false }
+        Self { name: name.into(), bytes, executable: false }
     }
 }
 
@@ -76,13 +81,13 @@ impl File {
 pub enum ManifestError {
     /// The name is empty, or points outside the folder.
     #[error("{0:?} is not a valid file name in a backup")]
-    Name(String),
+    InvalidName(String),
     /// Two files have the same path, or one is the folder of another.
     #[error("{0:?} occurs twice in the backup")]
-    Twice(String),
+    Duplicate(String),
     /// The total size is larger than any disk.
     #[error("the files of a backup are too large")]
-    Size,
+    TooLarge,
 }
 
 impl Manifest {
@@ -91,34 +96,37 @@ impl Manifest {
     /// # Errors
     /// The first invalid entry.
     pub fn check(&self) -> Result<(), ManifestError> {
-        let of_since = self.since.iter().flat_map(|since| &since.files);
-        let mut names = BTreeSet::from([MANIFEST, SUMS]);
+        let base_files = self.base.iter().flat_map(|base| &base.files);
+        let mut names = BTreeSet::from([MANIFEST_NAME, CHECKSUMS_NAME]);
         let mut bytes = 0_u64;
-        for file in self.files.iter().chain(of_since.clone()) {
+        for file in self.files.iter().chain(base_files.clone()) {
             // The first part of an absolute path is empty.
             if file.name.contains('\0') || file.name.split('/').any(|part| matches!(part, "" | "." | "..")) {
-                return Err(ManifestError::Name(file.name.clone()));
+                return Err(ManifestError::InvalidName(file.name.clone()));
             }
             if !names.insert(&file.name) {
-                return Err(ManifestError::Twice(file.name.clone()));
+                return Err(ManifestError::Duplicate(file.name.clone()));
             }
-            bytes = bytes.checked_add(file.bytes).filter(|all| *all < u64::MAX / 2).ok_or(ManifestError::Size)?;
+            bytes = bytes.checked_add(file.bytes).filter(|total| *total < u64::MAX / 2).ok_or(ManifestError::TooLarge)?;
         }
-        let folders = |name: &str| name.match_indices('/').filter_map(|(at, _)| name.get(..at)).any(|folder| names.contains(folder));
-        match self.files.iter().chain(of_since).find(|file| folders(&file.name)) {
-            Some(file) => Err(ManifestError::Twice(file.name.clone())),
+        let is_below_file =
+            |name: &str| name.match_indices('/').filter_map(|(index, _)| name.get(..index)).any(|folder| names.contains(folder));
+        match self.files.iter().chain(base_files).find(|file| is_below_file(&file.name)) {
+            Some(file) => Err(ManifestError::Duplicate(file.name.clone())),
             None => Ok(()),
         }
     }
 }
 
-/// Note that `wkctl restore` leaves for the first start of `wk-cluster`. The daemon removes it when it has taken over the data.
+/// Marker that `wkctl restore` leaves for the first start of `wk-cluster`. The daemon removes it when it has taken over the data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Note {
+pub struct RestoreMarker {
     /// Time of the backup. Unit: ms since 1970.
-    pub moment_ms: u64,
+    #[serde(rename = "moment_ms")]
+    pub created_at_ms: u64,
     /// Upper bound of the timestamps in all message ids issued so far. Unit: ms since 1970.
-    pub ids_ms: u64,
+    #[serde(rename = "ids_ms")]
+    pub id_time_max_ms: u64,
     /// Id of the cluster that made the backup.
     pub cluster: String,
     /// Damaged files were left out, so the database needs a repair.
@@ -129,34 +137,34 @@ pub struct Note {
     pub protections: Vec<String>,
 }
 
-impl Note {
-    /// Path of the note below the data folder.
-    pub const PLACE: &'static str = "cluster/restored";
+impl RestoreMarker {
+    /// Path of the marker below the data folder.
+    pub const PATH: &'static str = "cluster/restored";
 
-    /// Reads the note. `None`: the data were not restored, or a start has already taken them over.
+    /// Reads the marker. `None`: the data were not restored, or a start has already taken them over.
     ///
     /// # Errors
     /// The file exists and cannot be read.
-    pub fn read(data: &Path) -> io::Result<Option<Self>> {
-        match fs::read(data.join(Self::PLACE)) {
+    pub fn read(data_dir: &Path) -> io::Result<Option<Self>> {
+        match fs::read(data_dir.join(Self::PATH)) {
             Ok(text) => Ok(Some(serde_json::from_slice(&text)?)),
             Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(err) => Err(err),
         }
     }
 
-    /// Returns the security settings of the backup that are not in `present`. The node does not serve the data without them.
+    /// Returns the security settings of the backup that are not in `active`. The node does not serve the data without them.
     #[must_use]
-    pub fn missing(&self, present: &[String]) -> Vec<String> {
-        self.protections.iter().filter(|setting| !present.contains(setting)).cloned().collect()
+    pub fn missing_protections(&self, active: &[String]) -> Vec<String> {
+        self.protections.iter().filter(|setting| !active.contains(setting)).cloned().collect()
     }
 
-    /// Writes and syncs the note.
+    /// Writes and syncs the marker.
     ///
     /// # Errors
     /// The file cannot be written.
-    pub fn write(&self, data: &Path) -> io::Result<()> {
-        let path = data.join(Self::PLACE);
+    pub fn write(&self, data_dir: &Path) -> io::Result<()> {
+        let path = data_dir.join(Self::PATH);
         fs::write(&path, serde_json::to_vec(self)?)?;
         fs::File::open(path)?.sync_all()
     }

@@ -9,24 +9,27 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use tar::Header;
 
-use crate::frame::{self, BLOCK, BUFFER, END, FileSums, MANIFEST, SUMS, Summing, Sums, fill, filling, is_whole};
-use crate::manifest::{FORMAT, File, Manifest, ManifestError};
+use crate::framing::{
+    self, BLOCK_BYTES, BUFFER_BYTES, CHECKSUMS_NAME, Checksummer, Checksums, END_OF_ARCHIVE, FileChecksums, MANIFEST_NAME, is_seal_valid,
+    padding, read_full,
+};
+use crate::manifest::{FORMAT_VERSION, FileEntry, Manifest, ManifestError};
 
 /// Maximum size of the manifest, which is read into memory. It is enough for the names of a million files. Unit: bytes.
-const LIST_MAX: u64 = 256 << 20;
+const MANIFEST_BYTES_MAX: u64 = 256 << 20;
 
 /// The backup cannot be read or unpacked, or the caller cancelled the operation.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// The file is not a backup.
     #[error("this is not a backup of a node")]
-    Strange,
+    NotABackup,
     /// The backup file is compressed or encrypted. The value is the command that decodes it.
     #[error("this file is compressed or encrypted: pipe it through {0}")]
-    Packed(&'static str),
+    Encoded(&'static str),
     /// A later release created the backup.
     #[error("release {version} made this backup in format {format}, which this release cannot read: restore it with that release")]
-    Format {
+    UnsupportedFormat {
         /// Format of the file.
         format: u32,
         /// Release that created it.
@@ -34,17 +37,17 @@ pub enum ReadError {
     },
     /// The manifest is damaged, so that no file can be located.
     #[error("its list of files (backup.json) is damaged or cut")]
-    List,
+    DamagedManifest,
     /// The manifest has names or sizes that are not allowed.
     #[error(transparent)]
-    Refused(#[from] ManifestError),
+    InvalidManifest(#[from] ManifestError),
     /// Reading failed.
-    #[error("reading {name}, at byte {at} of it")]
+    #[error("reading {name}, at byte {offset} of it")]
     Read {
         /// File in the backup.
         name: String,
         /// Number of bytes of this file that were read before.
-        at: u64,
+        offset: u64,
         /// The cause.
         #[source]
         source: io::Error,
@@ -60,20 +63,20 @@ pub enum ReadError {
     },
     /// The caller cancelled the operation.
     #[error("cancelled before it was complete")]
-    Ended,
+    Cancelled,
 }
 
 /// Kind of damage in a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fault {
+pub enum DamageKind {
     /// The data differ from the checksum. The damage is in the MiB that begins at this byte.
-    Damaged(u64),
+    ChecksumMismatch(u64),
     /// The backup ends after this many bytes of the file.
-    Cut(u64),
+    Truncated(u64),
     /// The backup ended before this file.
     Missing,
     /// The tar header or padding is damaged. The data of the file are intact.
-    Frame,
+    BadFraming,
 }
 
 /// Damage in a backup.
@@ -82,24 +85,24 @@ pub struct Damage {
     /// File in the backup.
     pub name: String,
     /// Kind of damage.
-    pub fault: Fault,
+    pub kind: DamageKind,
 }
 
 impl Damage {
     /// True when the data of the file cannot be used.
-    pub fn is_lost(&self) -> bool {
-        self.fault != Fault::Frame
+    pub fn is_data_lost(&self) -> bool {
+        self.kind != DamageKind::BadFraming
     }
 }
 
 impl fmt::Display for Damage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = &self.name;
-        match self.fault {
-            Fault::Damaged(at) => write!(f, "{name} is damaged in the MiB from byte {at} on"),
-            Fault::Cut(at) => write!(f, "the backup is cut: it ends after {at} bytes of {name}"),
-            Fault::Missing => write!(f, "{name} is missing, because the backup is cut"),
-            Fault::Frame => write!(f, "the tar is damaged around {name}"),
+        match self.kind {
+            DamageKind::ChecksumMismatch(offset) => write!(f, "{name} is damaged in the MiB from byte {offset} on"),
+            DamageKind::Truncated(offset) => write!(f, "the backup is cut: it ends after {offset} bytes of {name}"),
+            DamageKind::Missing => write!(f, "{name} is missing, because the backup is cut"),
+            DamageKind::BadFraming => write!(f, "the tar is damaged around {name}"),
         }
     }
 }
@@ -110,35 +113,35 @@ pub struct CheckResult {
     /// All damage that was found. Empty: the backup is intact.
     pub damage: Vec<Damage>,
     /// The checksums could be read, so all files without damage are verified.
-    pub proved: bool,
+    pub verified: bool,
 }
 
 impl CheckResult {
-    fn add(&mut self, name: &str, fault: Fault) {
+    fn add(&mut self, name: &str, kind: DamageKind) {
         // Record only one fault for each file. Lost data take precedence over a damaged header or padding.
         match self.damage.iter_mut().find(|damage| damage.name == name) {
-            Some(damage) if damage.is_lost() => {}
-            Some(damage) => damage.fault = fault,
-            None => self.damage.push(Damage { name: name.to_owned(), fault }),
+            Some(damage) if damage.is_data_lost() => {}
+            Some(damage) => damage.kind = kind,
+            None => self.damage.push(Damage { name: name.to_owned(), kind }),
         }
     }
 }
 
 /// Returns the command that unpacks a file with these first bytes to standard output.
-fn packed(first: &[u8]) -> Option<&'static str> {
-    let known: [(&[u8], _); 5] = [
+fn decoder_command(prefix: &[u8]) -> Option<&'static str> {
+    let magic_numbers: [(&[u8], _); 5] = [
         (b"\x1f\x8b", "zcat"),
         (b"\x28\xb5\x2f\xfd", "zstdcat"),
         (b"\xfd7zXZ", "xzcat"),
         (b"BZh", "bzcat"),
         (b"age-encryption.org/", "age -d -i KEY"),
     ];
-    known.into_iter().find(|(magic, _)| first.starts_with(magic)).map(|(_, tool)| tool)
+    magic_numbers.into_iter().find(|(magic, _)| prefix.starts_with(magic)).map(|(_, tool)| tool)
 }
 
 /// Fields that the manifest has in every format.
 #[derive(Deserialize)]
-struct Head {
+struct ManifestHeader {
     format: u32,
     version: String,
 }
@@ -148,7 +151,7 @@ struct Head {
 pub struct Reader<R> {
     input: R,
     manifest: Manifest,
-    found: CheckResult,
+    result: CheckResult,
     buffer: Vec<u8>,
 }
 
@@ -156,32 +159,33 @@ impl<R: Read> Reader<R> {
     /// Reads the manifest.
     ///
     /// # Errors
-    /// Any [`ReadError`] except [`ReadError::Write`] and [`ReadError::Ended`].
+    /// Any [`ReadError`] except [`ReadError::Write`] and [`ReadError::Cancelled`].
     pub fn new(mut input: R) -> Result<Self, ReadError> {
-        let failed = |source| ReadError::Read { name: MANIFEST.to_owned(), at: 0, source };
-        let mut first = [0; BLOCK];
-        let read = fill(&mut input, &mut first).map_err(failed)?;
-        if !first.starts_with(&MANIFEST.as_bytes()[..read.min(MANIFEST.len())]) {
-            return Err(packed(&first).map_or(ReadError::Strange, ReadError::Packed));
+        let to_error = |source| ReadError::Read { name: MANIFEST_NAME.to_owned(), offset: 0, source };
+        let mut first_block = [0; BLOCK_BYTES];
+        let read = read_full(&mut input, &mut first_block).map_err(to_error)?;
+        if !first_block.starts_with(&MANIFEST_NAME.as_bytes()[..read.min(MANIFEST_NAME.len())]) {
+            return Err(decoder_command(&first_block).map_or(ReadError::NotABackup, ReadError::Encoded));
         }
-        let size = Header::from_byte_slice(&first).entry_size().ok().filter(|size| read == BLOCK && *size <= LIST_MAX);
-        let size = size.ok_or(ReadError::List)?;
+        let size =
+            Header::from_byte_slice(&first_block).entry_size().ok().filter(|size| read == BLOCK_BYTES && *size <= MANIFEST_BYTES_MAX);
+        let size = size.ok_or(ReadError::DamagedManifest)?;
         let mut text = Vec::new();
-        input.by_ref().take(size).read_to_end(&mut text).map_err(failed)?;
-        if !is_whole(&text) {
-            return Err(ReadError::List);
+        input.by_ref().take(size).read_to_end(&mut text).map_err(to_error)?;
+        if !is_seal_valid(&text) {
+            return Err(ReadError::DamagedManifest);
         }
-        let Head { format, version } = serde_json::from_slice(&text).map_err(|_| ReadError::List)?;
-        if format != FORMAT {
-            return Err(ReadError::Format { format, version });
+        let ManifestHeader { format, version } = serde_json::from_slice(&text).map_err(|_| ReadError::DamagedManifest)?;
+        if format != FORMAT_VERSION {
+            return Err(ReadError::UnsupportedFormat { format, version });
         }
-        let manifest: Manifest = serde_json::from_slice(&text).map_err(|_| ReadError::List)?;
+        let manifest: Manifest = serde_json::from_slice(&text).map_err(|_| ReadError::DamagedManifest)?;
         manifest.check()?;
-        let mut reader = Self { input, manifest, found: CheckResult::default(), buffer: vec![0; BUFFER] };
-        let label = frame::head(&File::new(MANIFEST, size), reader.manifest.moment_ms).map_err(failed)?;
-        let is_filled = reader.passes(MANIFEST, filling(size), size)?;
-        if label != first || !is_filled {
-            reader.found.add(MANIFEST, Fault::Frame);
+        let mut reader = Self { input, manifest, result: CheckResult::default(), buffer: vec![0; BUFFER_BYTES] };
+        let expected_header = framing::tar_header(&FileEntry::new(MANIFEST_NAME, size), reader.manifest.created_at_ms).map_err(to_error)?;
+        let is_padding_valid = reader.read_expected(MANIFEST_NAME, padding(size), size)?;
+        if expected_header != first_block || !is_padding_valid {
+            reader.result.add(MANIFEST_NAME, DamageKind::BadFraming);
         }
         Ok(reader)
     }
@@ -193,117 +197,124 @@ impl<R: Read> Reader<R> {
 
     /// Reads the rest of the backup.
     ///
-    /// `place` returns the path to which a file is unpacked, or `None` to only check the file. The path must not exist yet. The file is synced; its
-    /// folder is created but not synced. `pace` is called with the number of bytes read since its last call, and can return `false` to cancel.
+    /// `destination` returns the path to which a file is unpacked, or `None` to only check the file. The path must not exist yet. The file is synced; its
+    /// folder is created but not synced. `on_progress` is called with the number of bytes read since its last call, and can return `false` to cancel.
     ///
     /// # Errors
     /// The backup cannot be read any further, or a file cannot be written. Files that were written remain. Damage is not an error: it is in the
     /// result.
     pub fn read(
         mut self,
-        mut place: impl FnMut(&File) -> Option<PathBuf>,
-        mut pace: impl FnMut(u64) -> bool,
+        mut destination: impl FnMut(&FileEntry) -> Option<PathBuf>,
+        mut on_progress: impl FnMut(u64) -> bool,
     ) -> Result<CheckResult, ReadError> {
         let files = std::mem::take(&mut self.manifest.files);
-        let mut sums = Sums::default();
-        for (index, file) in files.iter().enumerate() {
-            match self.file(file, place(file).as_deref(), &mut pace)? {
-                Some(of_file) => sums.files.push(of_file),
+        let mut checksums = Checksums::default();
+        for (index, file_entry) in files.iter().enumerate() {
+            match self.read_file(file_entry, destination(file_entry).as_deref(), &mut on_progress)? {
+                Some(file_checksums) => checksums.files.push(file_checksums),
                 None => {
-                    files.iter().skip(index + 1).for_each(|file| self.found.add(&file.name, Fault::Missing));
-                    return Ok(self.found);
+                    files.iter().skip(index + 1).for_each(|file_entry| self.result.add(&file_entry.name, DamageKind::Missing));
+                    return Ok(self.result);
                 }
             }
         }
-        self.compare(&sums)?;
-        Ok(self.found)
+        self.verify_checksums(&checksums)?;
+        Ok(self.result)
     }
 
     /// Reads one file. `None`: the backup ends inside it.
-    fn file(&mut self, file: &File, to: Option<&Path>, pace: &mut impl FnMut(u64) -> bool) -> Result<Option<FileSums>, ReadError> {
-        let label = frame::head(file, self.manifest.moment_ms).map_err(|source| self.failed(&file.name, 0, source))?;
-        if !self.passes(&file.name, &label, 0)? {
-            self.found.add(&file.name, Fault::Frame);
+    fn read_file(
+        &mut self,
+        file_entry: &FileEntry,
+        destination: Option<&Path>,
+        on_progress: &mut impl FnMut(u64) -> bool,
+    ) -> Result<Option<FileChecksums>, ReadError> {
+        let expected_header =
+            framing::tar_header(file_entry, self.manifest.created_at_ms).map_err(|source| self.read_error(&file_entry.name, 0, source))?;
+        if !self.read_expected(&file_entry.name, &expected_header, 0)? {
+            self.result.add(&file_entry.name, DamageKind::BadFraming);
         }
-        let written = |source| ReadError::Write { path: to.unwrap_or(Path::new("")).to_owned(), source };
-        let mut out = to.map(|path| create(path, file.program)).transpose().map_err(written)?;
-        let (mut sums, mut at) = (Summing::default(), 0);
-        while at < file.bytes {
-            let size = usize::try_from(file.bytes - at).map_or(BUFFER, |left| left.min(BUFFER));
-            let (piece, _) = self.buffer.split_at_mut(size);
-            let read = fill(&mut self.input, piece);
-            let read = read.map_err(|source| ReadError::Read { name: file.name.clone(), at, source })?;
-            let (piece, _) = piece.split_at(read);
+        let write_error = |source| ReadError::Write { path: destination.unwrap_or(Path::new("")).to_owned(), source };
+        let mut out = destination.map(|path| create_private(path, file_entry.executable)).transpose().map_err(write_error)?;
+        let (mut checksums, mut offset) = (Checksummer::default(), 0);
+        while offset < file_entry.bytes {
+            let size = usize::try_from(file_entry.bytes - offset).map_or(BUFFER_BYTES, |remaining| remaining.min(BUFFER_BYTES));
+            let (chunk, _) = self.buffer.split_at_mut(size);
+            let read = read_full(&mut self.input, chunk);
+            let read = read.map_err(|source| ReadError::Read { name: file_entry.name.clone(), offset, source })?;
+            let (chunk, _) = chunk.split_at(read);
             if let Some(out) = &mut out {
-                out.write_all(piece).map_err(written)?;
+                out.write_all(chunk).map_err(write_error)?;
             }
-            sums.add(piece);
-            at += u64::try_from(read).unwrap_or(0);
+            checksums.update(chunk);
+            offset += u64::try_from(read).unwrap_or(0);
             if read < size {
-                self.found.add(&file.name, Fault::Cut(at));
+                self.result.add(&file_entry.name, DamageKind::Truncated(offset));
                 return Ok(None);
             }
-            if !pace(u64::try_from(read).unwrap_or(0)) {
-                return Err(ReadError::Ended);
+            if !on_progress(u64::try_from(read).unwrap_or(0)) {
+                return Err(ReadError::Cancelled);
             }
         }
         if let Some(out) = out {
-            out.sync_all().map_err(written)?;
+            out.sync_all().map_err(write_error)?;
         }
-        if !self.passes(&file.name, filling(file.bytes), file.bytes)? {
-            self.found.add(&file.name, Fault::Frame);
+        if !self.read_expected(&file_entry.name, padding(file_entry.bytes), file_entry.bytes)? {
+            self.result.add(&file_entry.name, DamageKind::BadFraming);
         }
-        Ok(Some(sums.end(&file.name)))
+        Ok(Some(checksums.finish(&file_entry.name)))
     }
 
     /// Compares the computed checksums with the last member.
-    fn compare(&mut self, sums: &Sums) -> Result<(), ReadError> {
-        let right = frame::sealed(sums).map_err(|source| self.failed(SUMS, 0, source))?;
-        let size = u64::try_from(right.len()).unwrap_or(u64::MAX);
-        let label = frame::head(&File::new(SUMS, size), self.manifest.moment_ms).map_err(|source| self.failed(SUMS, 0, source))?;
-        let mut whole = self.passes(SUMS, &label, 0)?;
-        let mut text = vec![0; right.len()];
-        let read = fill(&mut self.input, &mut text).map_err(|source| self.failed(SUMS, 0, source))?;
+    fn verify_checksums(&mut self, checksums: &Checksums) -> Result<(), ReadError> {
+        let expected = framing::to_sealed_json(checksums).map_err(|source| self.read_error(CHECKSUMS_NAME, 0, source))?;
+        let size = u64::try_from(expected.len()).unwrap_or(u64::MAX);
+        let expected_header = framing::tar_header(&FileEntry::new(CHECKSUMS_NAME, size), self.manifest.created_at_ms)
+            .map_err(|source| self.read_error(CHECKSUMS_NAME, 0, source))?;
+        let mut is_framing_valid = self.read_expected(CHECKSUMS_NAME, &expected_header, 0)?;
+        let mut text = vec![0; expected.len()];
+        let read = read_full(&mut self.input, &mut text).map_err(|source| self.read_error(CHECKSUMS_NAME, 0, source))?;
         if read < text.len() {
-            self.found.add(SUMS, Fault::Cut(u64::try_from(read).unwrap_or(0)));
+            self.result.add(CHECKSUMS_NAME, DamageKind::Truncated(u64::try_from(read).unwrap_or(0)));
             return Ok(());
         }
-        let there: Option<Sums> = serde_json::from_slice(&text).ok().filter(|_| is_whole(&text));
-        let Some(there) = there.filter(|there| there.files.len() == sums.files.len()) else {
-            self.found.add(SUMS, Fault::Damaged(0));
+        let stored: Option<Checksums> = serde_json::from_slice(&text).ok().filter(|_| is_seal_valid(&text));
+        let Some(stored) = stored.filter(|stored| stored.files.len() == checksums.files.len()) else {
+            self.result.add(CHECKSUMS_NAME, DamageKind::ChecksumMismatch(0));
             return Ok(());
         };
-        self.found.proved = true;
-        for (one, other) in sums.files.iter().zip(&there.files) {
-            if let Some(at) = one.differ(other) {
-                self.found.add(&one.name, Fault::Damaged(at));
+        self.result.verified = true;
+        for (computed, recorded) in checksums.files.iter().zip(&stored.files) {
+            if let Some(offset) = computed.first_mismatch(recorded) {
+                self.result.add(&computed.name, DamageKind::ChecksumMismatch(offset));
             }
         }
-        whole &= self.passes(SUMS, filling(size), size)?;
-        whole &= self.passes(SUMS, &END, size)?;
-        if !whole {
-            self.found.add(SUMS, Fault::Frame);
+        is_framing_valid &= self.read_expected(CHECKSUMS_NAME, padding(size), size)?;
+        is_framing_valid &= self.read_expected(CHECKSUMS_NAME, &END_OF_ARCHIVE, size)?;
+        if !is_framing_valid {
+            self.result.add(CHECKSUMS_NAME, DamageKind::BadFraming);
         }
         Ok(())
     }
 
     /// Reads a header or padding, whose content is known in advance. True when it is correct.
-    fn passes(&mut self, name: &str, known: &[u8], at: u64) -> Result<bool, ReadError> {
-        let mut there = vec![0; known.len()];
+    fn read_expected(&mut self, name: &str, expected: &[u8], offset: u64) -> Result<bool, ReadError> {
+        let mut actual = vec![0; expected.len()];
         // Truncated input is not reported here. The caller detects it when it reads the following data or the end of the tar.
-        let read = fill(&mut self.input, &mut there).map_err(|source| self.failed(name, at, source))?;
-        Ok(read == known.len() && there == known)
+        let read = read_full(&mut self.input, &mut actual).map_err(|source| self.read_error(name, offset, source))?;
+        Ok(read == expected.len() && actual == expected)
     }
 
-    fn failed(&self, name: &str, at: u64, source: io::Error) -> ReadError {
-        ReadError::Read { name: name.to_owned(), at, source }
+    fn read_error(&self, name: &str, offset: u64, source: io::Error) -> ReadError {
+        ReadError::Read { name: name.to_owned(), offset, source }
     }
 }
 
 /// Creates a new file that only its owner can access.
-fn create(path: &Path, program: bool) -> io::Result<std::fs::File> {
+fn create_private(path: &Path, executable: bool) -> io::Result<std::fs::File> {
     if let Some(folder) = path.parent() {
         DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     }
-    OpenOptions::new().write(true).create_new(true).mode(if program { 0o700 } else { 0o600 }).open(path)
+    OpenOptions::new().write(true).create_new(true).mode(if executable { 0o700 } else { 0o600 }).open(path)
 }

@@ -5,39 +5,39 @@ use std::io::Cursor;
 
 use super::*;
 
-const MOMENT_MS: u64 = 1_700_000_000_123;
+const CREATED_AT_MS: u64 = 1_700_000_000_123;
 
-fn data() -> Vec<(File, Vec<u8>)> {
-    let long = format!("plugins/plugindata/{}/a", "long".repeat(30));
+fn sample_files() -> Vec<(FileEntry, Vec<u8>)> {
+    let long_name = format!("plugins/plugindata/{}/a", "long".repeat(30));
     let files = [
-        (File::new("cluster/data/000123.sst", 0), vec![7; 700]),
-        (File::new("cluster/data/CURRENT", 0), b"MANIFEST-000005\n".to_vec()),
-        (File::new("api/empty", 0), Vec::new()),
-        (File { program: true, ..File::new("plugins/robot.wkp", 0) }, b"#!/bin/sh\n".to_vec()),
-        (File::new(long, 0), vec![1; 512]),
+        (FileEntry::new("cluster/data/000123.sst", 0), vec![7; 700]),
+        (FileEntry::new("cluster/data/CURRENT", 0), b"MANIFEST-000005\n".to_vec()),
+        (FileEntry::new("api/empty", 0), Vec::new()),
+        (FileEntry { executable: true, ..FileEntry::new("plugins/robot.wkp", 0) }, b"#!/bin/sh\n".to_vec()),
+        (FileEntry::new(long_name, 0), vec![1; 512]),
     ];
-    files.map(|(file, data)| (File { bytes: data.len().try_into().unwrap(), ..file }, data)).into()
+    files.map(|(file_entry, sample_files)| (FileEntry { bytes: sample_files.len().try_into().unwrap(), ..file_entry }, sample_files)).into()
 }
 
-fn manifest(files: Vec<File>) -> Manifest {
+fn manifest(files: Vec<FileEntry>) -> Manifest {
     let (version, cluster) = ("0.2.0".to_owned(), "c1".to_owned());
     Manifest {
-        format: FORMAT,
+        format: FORMAT_VERSION,
         version,
         cluster,
         node: 1,
         features: 4,
-        moment_ms: MOMENT_MS,
-        ids_ms: MOMENT_MS,
-        since: None,
+        created_at_ms: CREATED_AT_MS,
+        id_time_max_ms: CREATED_AT_MS,
+        base: None,
         protections: Vec::new(),
         files,
     }
 }
 
-fn written(files: &[(File, Vec<u8>)]) -> Vec<u8> {
-    let mut writer = Writer::new(Vec::new(), manifest(files.iter().map(|(file, _)| file.clone()).collect())).unwrap();
-    files.iter().for_each(|(_, data)| writer.file(data.as_slice()).unwrap());
+fn write_backup(files: &[(FileEntry, Vec<u8>)]) -> Vec<u8> {
+    let mut writer = Writer::new(Vec::new(), manifest(files.iter().map(|(file_entry, _)| file_entry.clone()).collect())).unwrap();
+    files.iter().for_each(|(_, data)| writer.write_file(data.as_slice()).unwrap());
     writer.finish().unwrap()
 }
 
@@ -45,148 +45,154 @@ fn check(backup: &[u8]) -> Result<CheckResult, ReadError> {
     Reader::new(backup)?.read(|_| None, |_| true)
 }
 
-fn faults(backup: &[u8]) -> Vec<Damage> {
+fn find_damage(backup: &[u8]) -> Vec<Damage> {
     check(backup).unwrap().damage
 }
 
 #[test]
-fn a_backup_is_a_tar_of_a_size_that_is_known_beforehand() {
-    let files = data();
-    let backup = written(&files);
+fn backup_is_a_tar_of_precomputed_size() {
+    let files = sample_files();
+    let backup = write_backup(&files);
     let manifest = manifest(files.iter().map(|(file, _)| file.clone()).collect());
-    assert_eq!(whole_size(&manifest).unwrap(), u64::try_from(backup.len()).unwrap());
-    assert_eq!(check(&backup).unwrap(), CheckResult { damage: Vec::new(), proved: true });
+    assert_eq!(total_size(&manifest).unwrap(), u64::try_from(backup.len()).unwrap());
+    assert_eq!(check(&backup).unwrap(), CheckResult { damage: Vec::new(), verified: true });
     assert_eq!(Reader::new(backup.as_slice()).unwrap().manifest(), &manifest);
 
     let mut tar = tar::Archive::new(backup.as_slice());
     let names: Vec<String> = tar.entries().unwrap().map(|entry| entry.unwrap().path().unwrap().display().to_string()).collect();
-    let all = std::iter::once("backup.json").chain(files.iter().map(|(file, _)| file.name.as_str())).chain(["sums.json"]);
-    assert_eq!(names, all.collect::<Vec<_>>());
+    let expected = std::iter::once("backup.json").chain(files.iter().map(|(file, _)| file.name.as_str())).chain(["sums.json"]);
+    assert_eq!(names, expected.collect::<Vec<_>>());
 }
 
 /// Never change the sample: every later release must read it.
 #[test]
-fn backups_of_the_first_format_are_read() {
+fn reads_format_1_sample() {
     let sample = include_bytes!("../testdata/v1/backup.tar");
-    assert_eq!(check(sample).unwrap(), CheckResult { damage: Vec::new(), proved: true });
-    assert_eq!(written(&data()), sample, "a backup that differs is another format");
+    assert_eq!(check(sample).unwrap(), CheckResult { damage: Vec::new(), verified: true });
+    assert_eq!(write_backup(&sample_files()), sample, "a backup that differs is another format");
 }
 
 #[test]
-fn a_changed_byte_is_found_wherever_it_is() {
-    let whole = written(&data());
-    for at in 0..whole.len() {
+fn detects_corruption_at_every_offset() {
+    let intact = write_backup(&sample_files());
+    for offset in 0..intact.len() {
         // Flip the case of letters, because a parser is most likely to overlook that change.
-        let mask = if whole[at].is_ascii_alphabetic() { 0x20 } else { 1 << (at % 8) };
-        let mut changed = whole.clone();
-        changed[at] ^= mask;
-        let Ok(found) = check(&changed) else { continue };
-        assert_eq!(found.damage.len(), 1, "byte {at}: {found:?}");
+        let mask = if intact[offset].is_ascii_alphabetic() { 0x20 } else { 1 << (offset % 8) };
+        let mut corrupted = intact.clone();
+        corrupted[offset] ^= mask;
+        let Ok(found) = check(&corrupted) else { continue };
+        assert_eq!(found.damage.len(), 1, "byte {offset}: {found:?}");
     }
 }
 
 #[test]
-fn a_backup_that_ends_too_early_is_never_taken() {
-    let whole = written(&data());
-    for size in 0..whole.len() {
-        let found = check(&whole[..size]);
+fn detects_truncation_at_every_offset() {
+    let intact = write_backup(&sample_files());
+    for size in 0..intact.len() {
+        let found = check(&intact[..size]);
         assert!(found.as_ref().map_or(true, |found| !found.damage.is_empty()), "{size} bytes: {found:?}");
     }
 }
 
 #[test]
-fn faults_have_names_and_places() {
-    let files = vec![(File::new("a", 3 << 20), vec![1; 3 << 20]), (File::new("b/c", 10), vec![2; 10])];
-    let whole = written(&files);
-    let first = whole.windows(100).position(|window| window == [1; 100]).unwrap();
-    let mut changed = whole.clone();
-    changed[first + (2 << 20) + 5] = 9;
-    let damaged = Damage { name: "a".to_owned(), fault: Fault::Damaged(2 << 20) };
-    assert_eq!(faults(&changed), std::slice::from_ref(&damaged));
-    assert!(damaged.is_lost() && damaged.to_string().contains("a is damaged") && damaged.to_string().contains("2097152"));
+fn damage_reports_file_name_and_offset() {
+    let files = vec![(FileEntry::new("a", 3 << 20), vec![1; 3 << 20]), (FileEntry::new("b/c", 10), vec![2; 10])];
+    let intact = write_backup(&files);
+    let data_offset = intact.windows(100).position(|window| window == [1; 100]).unwrap();
+    let mut corrupted = intact.clone();
+    corrupted[data_offset + (2 << 20) + 5] = 9;
+    let damaged = Damage { name: "a".to_owned(), kind: DamageKind::ChecksumMismatch(2 << 20) };
+    assert_eq!(find_damage(&corrupted), std::slice::from_ref(&damaged));
+    assert!(damaged.is_data_lost() && damaged.to_string().contains("a is damaged") && damaged.to_string().contains("2097152"));
 
-    let cut = faults(&whole[..first + 1000]);
-    assert_eq!(cut.iter().map(|damage| damage.fault).collect::<Vec<_>>(), [Fault::Cut(1000), Fault::Missing]);
+    let truncated = find_damage(&intact[..data_offset + 1000]);
+    assert_eq!(truncated.iter().map(|damage| damage.kind).collect::<Vec<_>>(), [DamageKind::Truncated(1000), DamageKind::Missing]);
     // A damaged header does not hide the data after it.
-    let mut changed = whole.clone();
-    changed[first - 1] ^= 1;
-    assert_eq!(faults(&changed), [Damage { name: "a".to_owned(), fault: Fault::Frame }]);
+    let mut corrupted = intact.clone();
+    corrupted[data_offset - 1] ^= 1;
+    assert_eq!(find_damage(&corrupted), [Damage { name: "a".to_owned(), kind: DamageKind::BadFraming }]);
 }
 
 #[test]
-fn what_is_no_backup_is_told_from_a_later_one() {
-    assert!(matches!(check(b"hello"), Err(ReadError::Strange)));
-    assert!(matches!(check(&[0; 2000]), Err(ReadError::Strange)));
-    assert!(matches!(check(b"\x1f\x8b\x08 and more"), Err(ReadError::Packed("zcat"))));
-    assert!(matches!(check(b""), Err(ReadError::List)));
-    let later = Writer::new(Vec::new(), Manifest { format: 2, version: "9.0.0".to_owned(), ..manifest(Vec::new()) }).unwrap();
-    let error = check(&later.finish().unwrap()).unwrap_err();
+fn distinguishes_non_backup_from_newer_format() {
+    assert!(matches!(check(b"hello"), Err(ReadError::NotABackup)));
+    assert!(matches!(check(&[0; 2000]), Err(ReadError::NotABackup)));
+    assert!(matches!(check(b"\x1f\x8b\x08 and more"), Err(ReadError::Encoded("zcat"))));
+    assert!(matches!(check(b""), Err(ReadError::DamagedManifest)));
+    let newer = Writer::new(Vec::new(), Manifest { format: 2, version: "9.0.0".to_owned(), ..manifest(Vec::new()) }).unwrap();
+    let error = check(&newer.finish().unwrap()).unwrap_err();
     assert!(error.to_string().contains("9.0.0"), "{error}");
 }
 
 #[test]
-fn files_that_changed_meanwhile_keep_their_size() {
-    let files = vec![File::new("shrunk", 5), File::new("grown", 2)];
+fn resized_files_keep_their_manifest_size() {
+    let files = vec![FileEntry::new("shrunk", 5), FileEntry::new("grown", 2)];
     let mut writer = Writer::new(Vec::new(), manifest(files)).unwrap();
-    writer.file(b"abc".as_slice()).unwrap();
-    writer.file(b"defg".as_slice()).unwrap();
-    assert!(writer.file(b"".as_slice()).is_err(), "there are two");
+    writer.write_file(b"abc".as_slice()).unwrap();
+    writer.write_file(b"defg".as_slice()).unwrap();
+    assert!(writer.write_file(b"".as_slice()).is_err(), "there are two");
     let folder = tempfile::tempdir().unwrap();
     let reader = Reader::new(Cursor::new(writer.finish().unwrap())).unwrap();
-    assert_eq!(reader.read(|file| Some(folder.path().join(&file.name)), |_| true).unwrap().damage, []);
+    assert_eq!(reader.read(|file_entry| Some(folder.path().join(&file_entry.name)), |_| true).unwrap().damage, []);
     assert_eq!(fs::read(folder.path().join("shrunk")).unwrap(), b"abc\0\0");
     assert_eq!(fs::read(folder.path().join("grown")).unwrap(), b"de");
-    let early = Writer::new(Vec::new(), manifest(vec![File::new("a", 1)])).unwrap();
-    assert!(early.finish().is_err(), "a file is missing");
+    let unfinished = Writer::new(Vec::new(), manifest(vec![FileEntry::new("a", 1)])).unwrap();
+    assert!(unfinished.finish().is_err(), "a file is missing");
 }
 
 #[test]
-fn files_come_back_as_they_were() {
+fn restores_content_and_permissions() {
     use std::os::unix::fs::PermissionsExt;
-    let (files, folder) = (data(), tempfile::tempdir().unwrap());
-    let backup = written(&files);
-    let to = |file: &File| Some(folder.path().join(&file.name));
-    let mut read = 0;
+    let (files, folder) = (sample_files(), tempfile::tempdir().unwrap());
+    let backup = write_backup(&files);
+    let destination = |file_entry: &FileEntry| Some(folder.path().join(&file_entry.name));
+    let mut bytes_read = 0;
     let reader = Reader::new(backup.as_slice()).unwrap();
     reader
-        .read(to, |bytes| {
-            read += bytes;
+        .read(destination, |bytes| {
+            bytes_read += bytes;
             true
         })
         .unwrap();
-    assert_eq!(read, files.iter().map(|(file, _)| file.bytes).sum::<u64>());
-    for (file, data) in &files {
-        let path = folder.path().join(&file.name);
-        assert_eq!(&fs::read(&path).unwrap(), data);
-        assert_eq!(fs::metadata(path).unwrap().permissions().mode() & 0o777, if file.program { 0o700 } else { 0o600 });
+    assert_eq!(bytes_read, files.iter().map(|(file_entry, _)| file_entry.bytes).sum::<u64>());
+    for (file_entry, sample_files) in &files {
+        let path = folder.path().join(&file_entry.name);
+        assert_eq!(&fs::read(&path).unwrap(), sample_files);
+        assert_eq!(fs::metadata(path).unwrap().permissions().mode() & 0o777, if file_entry.executable { 0o700 } else { 0o600 });
     }
     // Existing files are not overwritten, and the caller can stop the work.
-    assert!(matches!(Reader::new(backup.as_slice()).unwrap().read(to, |_| true), Err(ReadError::Write { .. })));
-    assert!(matches!(Reader::new(backup.as_slice()).unwrap().read(|_| None, |_| false), Err(ReadError::Ended)));
+    assert!(matches!(Reader::new(backup.as_slice()).unwrap().read(destination, |_| true), Err(ReadError::Write { .. })));
+    assert!(matches!(Reader::new(backup.as_slice()).unwrap().read(|_| None, |_| false), Err(ReadError::Cancelled)));
 }
 
 #[test]
-fn names_stay_below_the_folder() {
+fn rejects_escaping_and_colliding_names() {
     for name in ["", "/etc/passwd", "../a", "a/../../b", "a//b", "a/", "./a", "a/.", "a\0b"] {
-        assert_eq!(manifest(vec![File::new(name, 1)]).check(), Err(ManifestError::Name(name.to_owned())));
+        assert_eq!(manifest(vec![FileEntry::new(name, 1)]).check(), Err(ManifestError::InvalidName(name.to_owned())));
     }
     for names in [["a", "a"], ["a", "a/b"], ["a/b/c", "a/b"], ["b", "sums.json"], ["b", "backup.json/x"]] {
-        let twice = manifest(names.map(|name| File::new(name, 1)).into());
-        assert!(matches!(twice.check(), Err(ManifestError::Twice(_))), "{names:?}");
-        assert!(Writer::new(Vec::new(), twice).is_err());
+        let colliding = manifest(names.map(|name| FileEntry::new(name, 1)).into());
+        assert!(matches!(colliding.check(), Err(ManifestError::Duplicate(_))), "{names:?}");
+        assert!(Writer::new(Vec::new(), colliding).is_err());
     }
-    let since = Some(Since { moment_ms: 1, files: vec![File::new("a", 1)] });
-    assert!(Manifest { since, ..manifest(vec![File::new("a", 1)]) }.check().is_err(), "in both files");
-    assert_eq!(manifest(vec![File::new("a", u64::MAX / 2), File::new("b", 1)]).check(), Err(ManifestError::Size));
-    assert_eq!(manifest(vec![File::new("a..b/...", 1), File::new("a", 1)]).check(), Ok(()));
+    let base = Some(BaseBackup { created_at_ms: 1, files: vec![FileEntry::new("a", 1)] });
+    assert!(Manifest { base, ..manifest(vec![FileEntry::new("a", 1)]) }.check().is_err(), "in both files");
+    assert_eq!(manifest(vec![FileEntry::new("a", u64::MAX / 2), FileEntry::new("b", 1)]).check(), Err(ManifestError::TooLarge));
+    assert_eq!(manifest(vec![FileEntry::new("a..b/...", 1), FileEntry::new("a", 1)]).check(), Ok(()));
 }
 
 #[test]
-fn the_note_is_there_until_the_first_start_removes_it() {
-    let data = tempfile::tempdir().unwrap();
-    assert_eq!(Note::read(data.path()).unwrap(), None);
-    fs::create_dir(data.path().join("cluster")).unwrap();
-    let note = Note { moment_ms: 5, ids_ms: 6, cluster: "c1".to_owned(), salvage: true, protections: vec!["tokenAuthOn: true".to_owned()] };
-    note.write(data.path()).unwrap();
-    assert_eq!(Note::read(data.path()).unwrap(), Some(note));
+fn restore_marker_round_trips() {
+    let data_dir = tempfile::tempdir().unwrap();
+    assert_eq!(RestoreMarker::read(data_dir.path()).unwrap(), None);
+    fs::create_dir(data_dir.path().join("cluster")).unwrap();
+    let marker = RestoreMarker {
+        created_at_ms: 5,
+        id_time_max_ms: 6,
+        cluster: "c1".to_owned(),
+        salvage: true,
+        protections: vec!["tokenAuthOn: true".to_owned()],
+    };
+    marker.write(data_dir.path()).unwrap();
+    assert_eq!(RestoreMarker::read(data_dir.path()).unwrap(), Some(marker));
 }

@@ -2,23 +2,26 @@
 
 use std::io::{self, Read, Write};
 
-use crate::frame::{self, BUFFER, END, MANIFEST, SUMS, Summing, Sums, fill, filling, sealed};
-use crate::manifest::{File, Manifest};
+use crate::framing::{
+    self, BUFFER_BYTES, CHECKSUMS_NAME, Checksummer, Checksums, END_OF_ARCHIVE, MANIFEST_NAME, padding, read_full, to_sealed_json,
+};
+use crate::manifest::{FileEntry, Manifest};
 
 /// Size of the whole backup. Unit: bytes.
 ///
 /// # Errors
 /// The manifest has a name that is not possible in a tar.
-pub fn whole_size(manifest: &Manifest) -> io::Result<u64> {
-    let list = |name: &str, text: &[u8]| File::new(name, u64::try_from(text.len()).unwrap_or(u64::MAX));
-    let lists = [list(MANIFEST, &sealed(manifest)?), list(SUMS, &sealed(&Sums::blank(manifest))?)];
-    let mut whole = END.len();
-    let mut data = 0;
-    for file in lists.iter().chain(&manifest.files) {
-        whole += frame::head(file, manifest.moment_ms)?.len() + filling(file.bytes).len();
-        data += file.bytes;
+pub fn total_size(manifest: &Manifest) -> io::Result<u64> {
+    let entry = |name: &str, json: &[u8]| FileEntry::new(name, u64::try_from(json.len()).unwrap_or(u64::MAX));
+    let metadata_files =
+        [entry(MANIFEST_NAME, &to_sealed_json(manifest)?), entry(CHECKSUMS_NAME, &to_sealed_json(&Checksums::placeholder(manifest))?)];
+    let mut framing_bytes = END_OF_ARCHIVE.len();
+    let mut data_bytes = 0;
+    for file_entry in metadata_files.iter().chain(&manifest.files) {
+        framing_bytes += framing::tar_header(file_entry, manifest.created_at_ms)?.len() + padding(file_entry.bytes).len();
+        data_bytes += file_entry.bytes;
     }
-    Ok(u64::try_from(whole).map_or(u64::MAX, |whole| whole + data))
+    Ok(u64::try_from(framing_bytes).map_or(u64::MAX, |framing_bytes| framing_bytes + data_bytes))
 }
 
 /// Writes a backup: first the manifest, then the files, then the checksums.
@@ -26,7 +29,7 @@ pub fn whole_size(manifest: &Manifest) -> io::Result<u64> {
 pub struct Writer<W> {
     out: W,
     manifest: Manifest,
-    sums: Sums,
+    checksums: Checksums,
     buffer: Vec<u8>,
 }
 
@@ -37,8 +40,8 @@ impl<W: Write> Writer<W> {
     /// The manifest is invalid ([`Manifest::check`]), or cannot be written.
     pub fn new(mut out: W, manifest: Manifest) -> io::Result<Self> {
         manifest.check().map_err(|err| io::Error::new(io::ErrorKind::InvalidInput, err))?;
-        list(&mut out, MANIFEST, &sealed(&manifest)?, manifest.moment_ms)?;
-        Ok(Self { out, manifest, sums: Sums::default(), buffer: vec![0; BUFFER] })
+        write_member(&mut out, MANIFEST_NAME, &to_sealed_json(&manifest)?, manifest.created_at_ms)?;
+        Ok(Self { out, manifest, checksums: Checksums::default(), buffer: vec![0; BUFFER_BYTES] })
     }
 
     /// Writes the next file of the manifest, with the size given there. A file that has grown is truncated, and one that has shrunk is padded with
@@ -46,22 +49,22 @@ impl<W: Write> Writer<W> {
     ///
     /// # Errors
     /// The file cannot be read or written, or all files of the manifest are already written.
-    pub fn file(&mut self, mut from: impl Read) -> io::Result<()> {
-        let file = self.manifest.files.get(self.sums.files.len());
+    pub fn write_file(&mut self, mut reader: impl Read) -> io::Result<()> {
+        let file = self.manifest.files.get(self.checksums.files.len());
         let file = file.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "all files of the backup are written"))?;
-        self.out.write_all(&frame::head(file, self.manifest.moment_ms)?)?;
-        let (mut sums, mut left) = (Summing::default(), file.bytes);
-        while left > 0 {
-            let size = usize::try_from(left).map_or(BUFFER, |left| left.min(BUFFER));
-            let (piece, _) = self.buffer.split_at_mut(size);
-            let read = fill(&mut from, piece)?;
-            piece.iter_mut().skip(read).for_each(|byte| *byte = 0);
-            self.out.write_all(piece)?;
-            sums.add(piece);
-            left -= u64::try_from(size).unwrap_or(left);
+        self.out.write_all(&framing::tar_header(file, self.manifest.created_at_ms)?)?;
+        let (mut checksums, mut remaining) = (Checksummer::default(), file.bytes);
+        while remaining > 0 {
+            let size = usize::try_from(remaining).map_or(BUFFER_BYTES, |remaining| remaining.min(BUFFER_BYTES));
+            let (chunk, _) = self.buffer.split_at_mut(size);
+            let read = read_full(&mut reader, chunk)?;
+            chunk.iter_mut().skip(read).for_each(|byte| *byte = 0);
+            self.out.write_all(chunk)?;
+            checksums.update(chunk);
+            remaining -= u64::try_from(size).unwrap_or(remaining);
         }
-        self.out.write_all(filling(file.bytes))?;
-        self.sums.files.push(sums.end(&file.name));
+        self.out.write_all(padding(file.bytes))?;
+        self.checksums.files.push(checksums.finish(&file.name));
         Ok(())
     }
 
@@ -70,20 +73,20 @@ impl<W: Write> Writer<W> {
     /// # Errors
     /// Not all files were written, or the checksums cannot be written.
     pub fn finish(mut self) -> io::Result<W> {
-        if let Some(file) = self.manifest.files.get(self.sums.files.len()) {
+        if let Some(file) = self.manifest.files.get(self.checksums.files.len()) {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{} was not written", file.name)));
         }
-        list(&mut self.out, SUMS, &sealed(&self.sums)?, self.manifest.moment_ms)?;
-        self.out.write_all(&END)?;
+        write_member(&mut self.out, CHECKSUMS_NAME, &to_sealed_json(&self.checksums)?, self.manifest.created_at_ms)?;
+        self.out.write_all(&END_OF_ARCHIVE)?;
         self.out.flush()?;
         Ok(self.out)
     }
 }
 
 /// Writes the manifest or the checksum list as a tar member.
-fn list(out: &mut impl Write, name: &str, text: &[u8], moment_ms: u64) -> io::Result<()> {
-    let file = File::new(name, u64::try_from(text.len()).unwrap_or(u64::MAX));
-    out.write_all(&frame::head(&file, moment_ms)?)?;
-    out.write_all(text)?;
-    out.write_all(filling(file.bytes))
+fn write_member(out: &mut impl Write, name: &str, json: &[u8], mtime_ms: u64) -> io::Result<()> {
+    let file_entry = FileEntry::new(name, u64::try_from(json.len()).unwrap_or(u64::MAX));
+    out.write_all(&framing::tar_header(&file_entry, mtime_ms)?)?;
+    out.write_all(json)?;
+    out.write_all(padding(file_entry.bytes))
 }

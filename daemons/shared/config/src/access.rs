@@ -2,33 +2,33 @@
 
 use wk_types::visitors::Visitors;
 
-use crate::load::Given;
+use crate::load::KeySources;
 use crate::schema::Config;
 use crate::value::{ListenAddr, Secret};
 
 impl Config {
     /// True when users must show a token.
-    pub fn checks_tokens(&self) -> bool {
+    pub fn requires_tokens(&self) -> bool {
         self.token_auth_on && !self.stress
     }
 
     /// Returns the address of the port for clients. `None`: it is off. If users need no token, it is always off.
     #[must_use]
     pub fn clients_addr(&self) -> Option<ListenAddr> {
-        self.clients.addr.filter(|_| self.checks_tokens())
+        self.clients.addr.filter(|_| self.requires_tokens())
     }
 
     /// Returns the users who can log in without a token while other users need one.
     pub fn visitors(&self) -> Visitors {
-        let are_let_in = self.checks_tokens() && self.customer_service.visitors_on != Some(false);
-        if are_let_in { Visitors::with_suffix(&self.customer_service.visitors_suffix) } else { Visitors::default() }
+        let are_allowed = self.requires_tokens() && self.customer_service.visitors_on != Some(false);
+        if are_allowed { Visitors::with_suffix(&self.customer_service.visitors_suffix) } else { Visitors::default() }
     }
 
     /// True when the node must generate an initial password for the manager.
     /// This is not needed if the node joins a cluster (it uses the cluster's password), or if the configuration defines the operator `admin`.
-    pub fn wants_password(&self) -> bool {
+    pub fn needs_initial_password(&self) -> bool {
         let is_admin = |user: &Secret| user.expose().strip_prefix("admin:").is_some_and(|rest| rest.contains(':'));
-        self.manager.on && self.manager.password.is_empty() && !self.cluster.joins() && !self.auth.users.iter().any(is_admin)
+        self.manager.on && self.manager.password.is_empty() && !self.cluster.joins_existing() && !self.auth.users.iter().any(is_admin)
     }
 
     /// Returns the active settings that restrict access or protect data, written as in the configuration file.
@@ -45,18 +45,18 @@ impl Config {
             ("httpsOnly: true", self.https_only),
             ("clients.deny", !self.clients.deny.is_empty()),
         ];
-        all.into_iter().filter(|(_, holds)| *holds).map(|(setting, _)| setting.to_owned()).collect()
+        all.into_iter().filter(|(_, is_active)| *is_active).map(|(setting, _)| setting.to_owned()).collect()
     }
 }
 
 /// Warns about clients that connect without a token, and about ports without TLS.
-pub(crate) fn warn(config: &Config, given: &Given, warnings: &mut Vec<String>) {
-    clients(config, warnings);
-    ports(config, given, warnings);
+pub(crate) fn add_warnings(config: &Config, sources: &KeySources, warnings: &mut Vec<String>) {
+    warn_tokenless_clients(config, warnings);
+    warn_open_ports(config, sources, warnings);
 }
 
-fn ports(config: &Config, given: &Given, warnings: &mut Vec<String>) {
-    let is_written = |key: &str| given.contains_key(&key.to_ascii_lowercase());
+fn warn_open_ports(config: &Config, sources: &KeySources, warnings: &mut Vec<String>) {
+    let is_explicit = |key: &str| sources.contains_key(&key.to_ascii_lowercase());
     let is_open = |addr: &ListenAddr| !addr.0.ip().is_loopback();
     if !config.clients.tls && config.clients_addr().is_some_and(|addr| is_open(&addr)) {
         warnings.push(
@@ -65,25 +65,25 @@ fn ports(config: &Config, given: &Given, warnings: &mut Vec<String>) {
                 .into(),
         );
     }
-    let clear = [("httpAddr", Some(config.http_addr)), ("manager.addr", config.manager.on.then_some(config.manager.addr))];
-    let open = clear.into_iter().chain([("httpsAddr", config.https_addr)]).filter_map(|(key, addr)| Some((key, addr.filter(is_open)?)));
+    let plaintext = [("httpAddr", Some(config.http_addr)), ("manager.addr", config.manager.on.then_some(config.manager.addr))];
+    let open = plaintext.into_iter().chain([("httpsAddr", config.https_addr)]).filter_map(|(key, addr)| Some((key, addr.filter(is_open)?)));
     if config.manager_token.is_empty() {
         // Warn only about addresses that were set explicitly.
         // A default address is open only in a container, where the published ports control access.
-        let written = open.filter(|(key, _)| is_written(key));
-        return warnings.extend(written.map(|(key, _)| format!("{key} is reachable from other machines and managerToken is empty")));
+        let explicit = open.filter(|(key, _)| is_explicit(key));
+        return warnings.extend(explicit.map(|(key, _)| format!("{key} is reachable from other machines and managerToken is empty")));
     }
-    let unasked: Vec<&str> = open.map(|(key, _)| key).filter(|key| *key != "httpsAddr" && !is_written(key)).collect();
-    if !unasked.is_empty() {
+    let implicit: Vec<&str> = open.map(|(key, _)| key).filter(|key| *key != "httpsAddr" && !is_explicit(key)).collect();
+    if !implicit.is_empty() {
         warnings.push(format!(
             "other machines reach {} without TLS, so tokens and passwords can be read in transit: set httpsOnly: true, or set \
              the address explicitly if this is intended",
-            unasked.join(" and ")
+            implicit.join(" and ")
         ));
     }
 }
 
-fn clients(config: &Config, warnings: &mut Vec<String>) {
+fn warn_tokenless_clients(config: &Config, warnings: &mut Vec<String>) {
     if !config.token_auth_on {
         warnings.push("tokenAuthOn is false: clients connect without a verified token".into());
     } else if config.stress {
@@ -102,10 +102,20 @@ mod tests {
     use crate::{Inputs, load};
 
     #[test]
-    fn a_first_password_is_made_where_nobody_could_sign_in_as_admin() {
-        let wants = |text: &str| load(&Inputs { file: Some(("w.yaml", text)), ..Inputs::default() }).unwrap().config.wants_password();
-        assert!(wants("") && wants("auth: {users: [\"ann:pwd:*\"]}") && wants("auth: {users: [\"administrator:pwd:*\"]}"));
-        assert!(!wants("auth: {users: [\"ann:pwd:*\", \"admin:pwd:*\"]}") && !wants("manager: {password: long-enough-1}"));
-        assert!(!wants("manager: {on: false}") && !wants("cluster: {nodeId: 2, token: 0123456789abcdef, seed: \"1@10.0.0.1:11110\"}"));
+    fn needs_initial_password_only_without_admin_login() {
+        let needs_password =
+            |text: &str| load(&Inputs { file: Some(("w.yaml", text)), ..Inputs::default() }).unwrap().config.needs_initial_password();
+        assert!(
+            needs_password("")
+                && needs_password("auth: {users: [\"ann:pwd:*\"]}")
+                && needs_password("auth: {users: [\"administrator:pwd:*\"]}")
+        );
+        assert!(
+            !needs_password("auth: {users: [\"ann:pwd:*\", \"admin:pwd:*\"]}") && !needs_password("manager: {password: long-enough-1}")
+        );
+        assert!(
+            !needs_password("manager: {on: false}")
+                && !needs_password("cluster: {nodeId: 2, token: 0123456789abcdef, seed: \"1@10.0.0.1:11110\"}")
+        );
     }
 }

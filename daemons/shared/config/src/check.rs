@@ -7,11 +7,11 @@ mod endpoints;
 mod policies;
 
 use crate::access;
-use crate::events::{MSG_NOTIFY, NAMES};
-use crate::load::Given;
-use crate::problem::{Problem, component_of};
+use crate::events::{ALL_EVENTS, MSG_NOTIFY};
+use crate::load::KeySources;
+use crate::problem::{Problem, component_for_key};
 use crate::schema::{CLIENT_PATHS, Cluster, Config};
-use crate::unused::UNREAD;
+use crate::unused::UNUSED_SCHEMA_KEYS;
 use crate::value::PeerNode;
 
 /// Retention limits never delete messages that are younger than this. Source: `docs/space.md` §2.
@@ -24,35 +24,35 @@ const TOKEN_BYTES_MIN: usize = 16;
 const SIGNING_BYTES_MIN: usize = 32;
 
 /// A shorter `connIdleTime` causes a warning, because some SDKs ping only every two minutes.
-const IDLE_WARN: Duration = Duration::from_secs(150);
+const IDLE_TIME_WARN_BELOW: Duration = Duration::from_secs(150);
 
 /// Clears invalid URLs that would never be used, with a warning. COMPAT: the first release did not check them.
-pub(crate) fn forget_unasked(config: &mut Config, warnings: &mut Vec<String>) {
+pub(crate) fn clear_unused_bad_urls(config: &mut Config, warnings: &mut Vec<String>) {
     let webhook = &mut config.webhook;
-    let without_messages = !webhook.focus_events.is_empty() && !webhook.focus_events.iter().any(|event| event == MSG_NOTIFY);
-    let (alone, pulls) = (webhook.http_addr.is_empty(), !config.datasource.pull.is_empty());
-    for (key, url, unasked) in [
-        ("webhook.httpAddr", &mut webhook.http_addr, without_messages),
-        ("agent.webhook.httpAddr", &mut config.agent.webhook_http_addr, alone),
-        ("datasource.addr", &mut config.datasource.addr, !pulls),
+    let skips_msg_notify = !webhook.focus_events.is_empty() && !webhook.focus_events.iter().any(|event| event == MSG_NOTIFY);
+    let (has_no_webhook, pulls_data) = (webhook.http_addr.is_empty(), !config.datasource.pull.is_empty());
+    for (key, url, is_unused) in [
+        ("webhook.httpAddr", &mut webhook.http_addr, skips_msg_notify),
+        ("agent.webhook.httpAddr", &mut config.agent.webhook_http_addr, has_no_webhook),
+        ("datasource.addr", &mut config.datasource.addr, !pulls_data),
     ] {
-        if unasked && !url.is_empty() && !is_http(url) {
+        if is_unused && !url.is_empty() && !is_http_url(url) {
             warnings.push(format!("{key} counts as not set: write a whole URL, such as http://backend/path"));
             url.clear();
         }
     }
 }
 
-fn is_http(url: &str) -> bool {
+fn is_http_url(url: &str) -> bool {
     let scheme = url.split_once("://").map_or("", |(scheme, _)| scheme);
     ["http", "https"].iter().any(|known| scheme.eq_ignore_ascii_case(known))
 }
 
 /// Adds every problem and warning.
-pub(crate) fn check(config: &Config, given: &Given, problems: &mut Vec<Problem>, warnings: &mut Vec<String>) {
+pub(crate) fn check(config: &Config, sources: &KeySources, problems: &mut Vec<Problem>, warnings: &mut Vec<String>) {
     let mut refuse = |key: &str, value: String, allowed: &str| {
-        let place = given.get(&key.to_ascii_lowercase()).cloned().unwrap_or_else(|| "default".to_owned());
-        problems.push(Problem { component: component_of(key), key: key.to_owned(), value, allowed: allowed.to_owned(), place });
+        let source = sources.get(&key.to_ascii_lowercase()).cloned().unwrap_or_else(|| "default".to_owned());
+        problems.push(Problem { component: component_for_key(key), key: key.to_owned(), value, allowed: allowed.to_owned(), source });
     };
     if config.raft.heartbeat * 2 > config.raft.election_min {
         refuse("raft.heartbeat", format!("{:?}", config.raft.heartbeat), "at most half of raft.electionMin");
@@ -60,9 +60,9 @@ pub(crate) fn check(config: &Config, given: &Given, problems: &mut Vec<Problem>,
     if config.raft.election_min >= config.raft.election_max {
         refuse("raft.electionMin", format!("{:?}", config.raft.election_min), "less than raft.electionMax");
     }
-    certificate(config, &mut refuse);
-    let others = config.cluster.init_nodes.iter().filter(|n| n.id != config.cluster.node_id).count();
-    if !config.cluster.init_nodes.is_empty() && others == config.cluster.init_nodes.len() {
+    check_certificate(config, &mut refuse);
+    let other_nodes = config.cluster.init_nodes.iter().filter(|n| n.id != config.cluster.node_id).count();
+    if !config.cluster.init_nodes.is_empty() && other_nodes == config.cluster.init_nodes.len() {
         refuse("cluster.initNodes", "a list without this node".into(), "a list with cluster.nodeId in it");
     }
     if !config.cluster.token.is_empty() && config.cluster.token.expose().len() < TOKEN_BYTES_MIN {
@@ -90,12 +90,12 @@ pub(crate) fn check(config: &Config, given: &Given, problems: &mut Vec<Problem>,
         refuse("limits.outboundBytes", config.limits.outbound_bytes.0.to_string(), "at most limits.outboundTotalBytes");
     }
     for user in &config.auth.users {
-        if !auth_user_ok(user.expose(), &config.manager_uid) {
+        if !is_valid_auth_user(user.expose(), &config.manager_uid) {
             refuse("auth.users", "***".into(), "user:password:* or user:password:[resource:rw,...], user not the managerUID");
         }
     }
-    addresses(config, &mut refuse);
-    clients(config, &mut refuse);
+    check_port_conflicts(config, &mut refuse);
+    check_clients_port(config, &mut refuse);
     if config.supervisor.runtime_dir.len() > crate::RUNTIME_BASE_BYTES_MAX {
         refuse(
             "supervisor.runtimeDir",
@@ -110,18 +110,18 @@ pub(crate) fn check(config: &Config, given: &Given, problems: &mut Vec<Problem>,
     if !config.datasource.pull.is_empty() && config.datasource.addr.is_empty() {
         refuse("datasource.pull", "a list".into(), "an empty list, unless datasource.addr is set");
     }
-    backends(config, &mut refuse);
-    if let Some(allowed) = endpoints::wrong_secret(&config.hooks.before_send.secret) {
+    check_backend_urls(config, &mut refuse);
+    if let Some(allowed) = endpoints::check_secrets(&config.hooks.before_send.secret) {
         refuse("hooks.beforeSend.secret", "***".into(), allowed);
     }
-    policies::check(config, given, problems);
-    endpoints::check(config, given, problems);
-    alerts::check(config, given, problems);
-    warn(config, given, warnings);
+    policies::check(config, sources, problems);
+    endpoints::check(config, sources, problems);
+    alerts::check(config, sources, problems);
+    add_warnings(config, sources, warnings);
 }
 
 /// Roughly checks the form of the backend addresses. The api daemon parses them completely.
-fn backends(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
+fn check_backend_urls(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
     let webhook = &config.webhook;
     // COMPAT: if a gRPC address is set, the HTTP address is ignored.
     let http = if webhook.grpc_addr.is_empty() { webhook.http_addr.as_str() } else { "" };
@@ -131,7 +131,7 @@ fn backends(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
         ("datasource.addr", &config.datasource.addr, "a URL such as http://backend/datasource"),
         ("hooks.beforeSend.url", &config.hooks.before_send.url, "a URL such as http://backend/before-send"),
     ] {
-        if !url.is_empty() && !is_http(url) {
+        if !url.is_empty() && !is_http_url(url) {
             refuse(key, url.to_owned(), allowed);
         }
     }
@@ -142,44 +142,44 @@ fn backends(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
 }
 
 /// Checks the certificate that all TLS listeners share. It can be configured in the section `tls` or `wssConfig`.
-fn certificate(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
+fn check_certificate(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
     if config.tls_files().0.as_os_str().is_empty() {
         for (key, addr) in config.tls_listeners() {
             refuse(key, addr.to_string(), "a certificate for it: tls.certFile and tls.keyFile; or no address, if a proxy handles TLS");
         }
     }
-    let (tls, older) = (&config.tls, &config.wss_config);
-    for (key, name, newer) in
-        [("wssConfig.certFile", &older.cert_file, &tls.cert_file), ("wssConfig.keyFile", &older.key_file, &tls.key_file)]
+    let (tls, legacy) = (&config.tls, &config.wss_config);
+    for (key, legacy_file, file) in
+        [("wssConfig.certFile", &legacy.cert_file, &tls.cert_file), ("wssConfig.keyFile", &legacy.key_file, &tls.key_file)]
     {
-        if !name.is_empty() && !newer.is_empty() && name != newer {
-            refuse(key, name.clone(), "nothing, or the same file as in tls: wssConfig is the older name of that section");
+        if !legacy_file.is_empty() && !file.is_empty() && legacy_file != file {
+            refuse(key, legacy_file.clone(), "nothing, or the same file as in tls: wssConfig is the older name of that section");
         }
     }
 }
 
 /// Checks that no two listeners use the same address. Port 0 never conflicts, because the kernel chooses a free port.
-fn addresses(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
-    let mut all =
+fn check_port_conflicts(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
+    let mut listeners =
         vec![("addr", config.addr), ("wsAddr", config.ws_addr), ("httpAddr", config.http_addr), ("cluster.addr", config.cluster.addr)];
-    all.extend(config.tls_listeners());
-    all.extend(config.manager.on.then_some(("manager.addr", config.manager.addr)));
-    all.extend(config.demo.on.then_some(("demo.addr", config.demo.addr)));
-    all.extend(config.clients_addr().filter(|_| !config.clients.tls).map(|addr| ("clients.addr", addr)));
-    for (i, (key, addr)) in all.iter().enumerate() {
-        let clash = all.iter().take(i).find(|(_, other)| {
+    listeners.extend(config.tls_listeners());
+    listeners.extend(config.manager.on.then_some(("manager.addr", config.manager.addr)));
+    listeners.extend(config.demo.on.then_some(("demo.addr", config.demo.addr)));
+    listeners.extend(config.clients_addr().filter(|_| !config.clients.tls).map(|addr| ("clients.addr", addr)));
+    for (i, (key, addr)) in listeners.iter().enumerate() {
+        let conflict = listeners.iter().take(i).find(|(_, other)| {
             let same_ip = other.0.ip() == addr.0.ip() || other.0.ip().is_unspecified() || addr.0.ip().is_unspecified();
             addr.port() != 0 && other.port() == addr.port() && same_ip
         });
-        if let Some((other, _)) = clash {
+        if let Some((other, _)) = conflict {
             refuse(key, addr.to_string(), &format!("a port that {other} does not use"));
         }
     }
 }
 
 /// Checks the port for clients. It requires token checks, because otherwise anybody could read any user's data through it.
-fn clients(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
-    if let Some(addr) = config.clients.addr.filter(|_| !config.checks_tokens()) {
+fn check_clients_port(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
+    if let Some(addr) = config.clients.addr.filter(|_| !config.requires_tokens()) {
         refuse(
             "clients.addr",
             addr.to_string(),
@@ -192,7 +192,7 @@ fn clients(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
 }
 
 /// True when an entry of `auth.users` has the form `user:password:permissions`, and the user is not the manager uid.
-fn auth_user_ok(text: &str, manager_uid: &str) -> bool {
+fn is_valid_auth_user(text: &str, manager_uid: &str) -> bool {
     let mut parts = text.splitn(3, ':');
     match (parts.next(), parts.next(), parts.next()) {
         (Some(user), Some(password), Some(permissions)) => {
@@ -225,26 +225,26 @@ const RESOURCES: [&str; 14] = [
 
 /// Returns the names in an entry of `auth.users` that are not resources.
 fn unknown_resources(user: &str) -> impl Iterator<Item = &str> {
-    let rights = user.splitn(3, ':').nth(2).unwrap_or_default().trim_matches(['[', ']']);
-    let names = rights.split(',').map(|entry| entry.split(':').next().unwrap_or_default().trim());
+    let permissions = user.splitn(3, ':').nth(2).unwrap_or_default().trim_matches(['[', ']']);
+    let names = permissions.split(',').map(|entry| entry.split(':').next().unwrap_or_default().trim());
     names.filter(|name| !matches!(*name, "" | "*") && !RESOURCES.iter().any(|known| known.eq_ignore_ascii_case(name)))
 }
 
 /// Warns about cluster settings of the original that have no effect here. Files of the original often contain the defaults, which need no warning.
-fn nodes(cluster: &Cluster, warnings: &mut Vec<String>) {
-    let usual = Cluster::default();
-    for (key, differs, why) in [
-        ("slotReplicaCount", cluster.slot_replica_count != usual.slot_replica_count, "every node keeps a copy of everything"),
-        ("channelReplicaCount", cluster.channel_replica_count != usual.channel_replica_count, "every node keeps a copy of everything"),
-        ("role", cluster.role != usual.role, "every node keeps a copy of everything"),
-        ("reqTimeout", cluster.req_timeout != usual.req_timeout, "requests between nodes have limits of their own"),
-        ("pongMaxTick", cluster.pong_max_tick != usual.pong_max_tick, "a node counts as away after 2s"),
+fn warn_cluster_settings(cluster: &Cluster, warnings: &mut Vec<String>) {
+    let defaults = Cluster::default();
+    for (key, differs, reason) in [
+        ("slotReplicaCount", cluster.slot_replica_count != defaults.slot_replica_count, "every node keeps a copy of everything"),
+        ("channelReplicaCount", cluster.channel_replica_count != defaults.channel_replica_count, "every node keeps a copy of everything"),
+        ("role", cluster.role != defaults.role, "every node keeps a copy of everything"),
+        ("reqTimeout", cluster.req_timeout != defaults.req_timeout, "requests between nodes have limits of their own"),
+        ("pongMaxTick", cluster.pong_max_tick != defaults.pong_max_tick, "a node counts as away after 2s"),
     ] {
         if differs {
-            warnings.push(format!("no effect: cluster.{key}: {why}"));
+            warnings.push(format!("no effect: cluster.{key}: {reason}"));
         }
     }
-    if cluster.has_others() && cluster.token.is_empty() {
+    if cluster.is_multi_node() && cluster.token.is_empty() {
         warnings.push(
             "cluster.token is empty: every machine with the address of a node in cluster.initNodes may join and read everything".into(),
         );
@@ -252,17 +252,17 @@ fn nodes(cluster: &Cluster, warnings: &mut Vec<String>) {
 }
 
 /// Warns if an `external` address belongs to another node. This happens when the file was copied from that node.
-fn copied_addresses(config: &Config, warnings: &mut Vec<String>) {
-    let (us, external) = (config.cluster.node_id, &config.external);
-    let named = || config.cluster.seed.iter().chain(&config.cluster.init_nodes);
+fn warn_copied_addresses(config: &Config, warnings: &mut Vec<String>) {
+    let (local_id, external) = (config.cluster.node_id, &config.external);
+    let peers = || config.cluster.seed.iter().chain(&config.cluster.init_nodes);
     for (key, address) in [("ip", &external.ip), ("tcpAddr", &external.tcp_addr), ("wsAddr", &external.ws_addr)] {
         let host = address.split_once("://").map_or(address.as_str(), |(_, rest)| rest);
         let host = host.rsplit_once(':').map_or(host, |(host, _)| host);
-        let is_there = |node: &&PeerNode| node.addr.host == host;
+        let has_host = |node: &&PeerNode| node.addr.host == host;
         // Several nodes may run on one machine.
-        if let Some(other) = named().find(is_there).filter(|_| !named().filter(is_there).any(|node| node.id == us)) {
+        if let Some(other) = peers().find(has_host).filter(|_| !peers().filter(has_host).any(|node| node.id == local_id)) {
             warnings.push(format!(
-                "external.{key} is the address of node {}: node {us} would send its clients there. Give each node its own address",
+                "external.{key} is the address of node {}: node {local_id} would send its clients there. Give each node its own address",
                 other.id
             ));
         }
@@ -270,9 +270,9 @@ fn copied_addresses(config: &Config, warnings: &mut Vec<String>) {
 }
 
 /// Warns if `webhook.offlineAfter` has no effect, or is too long.
-fn offline_after(config: &Config, warnings: &mut Vec<String>) {
+fn warn_offline_after(config: &Config, warnings: &mut Vec<String>) {
     let Some(after) = config.webhook.offline_after.filter(|time| !time.is_zero()) else { return };
-    if !config.checks_tokens() {
+    if !config.requires_tokens() {
         warnings.push("no effect: webhook.offlineAfter: without tokenAuthOn, msg.offline lists every receiver at once".into());
     }
     let retry = &config.message_retry;
@@ -281,28 +281,28 @@ fn offline_after(config: &Config, warnings: &mut Vec<String>) {
     }
 }
 
-fn warn(config: &Config, given: &Given, warnings: &mut Vec<String>) {
+fn add_warnings(config: &Config, sources: &KeySources, warnings: &mut Vec<String>) {
     for name in config.auth.users.iter().flat_map(|user| unknown_resources(user.expose())) {
         warnings.push(format!("no effect: auth.users: there is no resource {name:?}; there are *, {}", RESOURCES.join(", ")));
     }
-    let types = config.retention.types.each().map(|(kind, limits)| (format!("types.{kind}.maxAge"), limits.max_age));
+    let types = config.retention.types.iter().map(|(kind, limits)| (format!("types.{kind}.maxAge"), limits.max_age));
     for (key, age) in types.chain([("maxAge".to_owned(), config.retention.max_age)]) {
         if age.is_some_and(|age| !age.0.is_zero() && age.0 < RETENTION_MIN) {
             warnings.push(format!("retention.{key} is below 1h: limits never touch messages of the last hour"));
         }
     }
-    for key in UNREAD.iter().filter(|key| given.contains_key(&key.to_ascii_lowercase())) {
+    for key in UNUSED_SCHEMA_KEYS.iter().filter(|key| sources.contains_key(&key.to_ascii_lowercase())) {
         warnings.push(format!("no effect: {key}"));
     }
     if !config.webhook.grpc_addr.is_empty() && !config.webhook.http_addr.is_empty() {
         warnings.push("no effect: webhook.httpAddr: webhook.grpcAddr is set too and gets all events".into());
     }
-    offline_after(config, warnings);
-    if !config.clients.secret.is_empty() && !config.checks_tokens() {
+    warn_offline_after(config, warnings);
+    if !config.clients.secret.is_empty() && !config.requires_tokens() {
         warnings.push("no effect: clients.secret: without tokenAuthOn, clients log in without a token".into());
     }
-    for event in config.webhook.focus_events.iter().filter(|event| !NAMES.contains(&event.as_str())) {
-        warnings.push(format!("webhook.focusEvents: there is no event {event:?}, only {}", NAMES.join(", ")));
+    for event in config.webhook.focus_events.iter().filter(|event| !ALL_EVENTS.contains(&event.as_str())) {
+        warnings.push(format!("webhook.focusEvents: there is no event {event:?}, only {}", ALL_EVENTS.join(", ")));
     }
     for program in config.plugin.install.iter().filter(|url| url.starts_with("http://") && !url.contains("#sha256=")) {
         let program = program.split('?').next().unwrap_or_default();
@@ -311,13 +311,13 @@ fn warn(config: &Config, given: &Given, warnings: &mut Vec<String>) {
     if config.cluster.slot_count != u32::from(wk_types::BUCKETS) {
         warnings.push(format!("no effect: cluster.slotCount: there are always {}", wk_types::BUCKETS));
     }
-    nodes(&config.cluster, warnings);
-    copied_addresses(config, warnings);
-    access::warn(config, given, warnings);
+    warn_cluster_settings(&config.cluster, warnings);
+    warn_copied_addresses(config, warnings);
+    access::add_warnings(config, sources, warnings);
     if !config.tls_files().1.as_os_str().is_empty() && config.tls_listeners().is_empty() {
         warnings.push("the certificate has no effect: none of wssAddr, tlsAddr, httpsAddr and clients.tls is set".into());
     }
-    if config.conn_idle_time < IDLE_WARN {
+    if config.conn_idle_time < IDLE_TIME_WARN_BELOW {
         warnings.push("connIdleTime is below 150s: some SDKs ping every 2 minutes".into());
     }
 }

@@ -5,51 +5,51 @@ use std::path::{Path, PathBuf};
 
 /// Hysteresis: a full disk counts as full until the free space exceeds the reserve by 1/8. This keeps the state from flapping while files are created
 /// and deleted.
-const BACK_AGAIN: u64 = 8;
+const HYSTERESIS_DIVISOR: u64 = 8;
 
 /// Space on the disk that contains a given folder.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Disk {
+pub struct DiskSpace {
     /// The folder, which may not exist yet.
     pub folder: PathBuf,
     /// Space that this process can still write. Unit: bytes.
-    pub free: u64,
-    /// Space that files use. `used + free` can be less than `size`, because some space is reserved for root. Unit: bytes.
-    pub used: u64,
+    pub free_bytes: u64,
+    /// Space that files use. `used + free` can be less than `total_bytes`, because some space is reserved for root. Unit: bytes.
+    pub used_bytes: u64,
     /// Size of the whole disk. Unit: bytes.
-    pub size: u64,
+    pub total_bytes: u64,
 }
 
-impl Disk {
+impl DiskSpace {
     /// Reads the space of the disk that contains `folder`. If the folder does not exist, its nearest existing parent is used.
     ///
     /// # Errors
     /// The kernel returned an error.
-    pub fn of(folder: &Path) -> io::Result<Self> {
-        let there = folder.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
-        let stat = rustix::fs::statvfs(there)?;
+    pub fn for_folder(folder: &Path) -> io::Result<Self> {
+        let existing = folder.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
+        let stat = rustix::fs::statvfs(existing)?;
         let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
-        let used = bytes(stat.f_blocks.saturating_sub(stat.f_bfree));
-        Ok(Self { folder: folder.into(), free: bytes(stat.f_bavail), used, size: bytes(stat.f_blocks) })
+        let used_bytes = bytes(stat.f_blocks.saturating_sub(stat.f_bfree));
+        Ok(Self { folder: folder.into(), free_bytes: bytes(stat.f_bavail), used_bytes, total_bytes: bytes(stat.f_blocks) })
     }
 
-    /// True when less than `reserve` bytes are free. `full` is the previous result.
-    pub fn is_full(&self, reserve: u64, full: bool) -> bool {
-        self.free < reserve.saturating_add(if full { reserve / BACK_AGAIN } else { 0 })
+    /// True when less than `reserve_bytes` bytes are free. `was_full` is the previous result.
+    pub fn is_full(&self, reserve_bytes: u64, was_full: bool) -> bool {
+        self.free_bytes < reserve_bytes.saturating_add(if was_full { reserve_bytes / HYSTERESIS_DIVISOR } else { 0 })
     }
 
     /// Returns a text for operators about a full disk: which disk, how full, and what to do.
-    pub fn explain(&self, reserve: u64) -> String {
+    pub fn full_message(&self, reserve_bytes: u64) -> String {
         let (folder, mb) = (self.folder.display(), |bytes: u64| bytes >> 20);
-        let small = if self.size / 2 < reserve {
-            format!(", or lower storage.diskReserve: the whole disk has {} MB", mb(self.size))
+        let small_disk_hint = if self.total_bytes / 2 < reserve_bytes {
+            format!(", or lower storage.diskReserve: the whole disk has {} MB", mb(self.total_bytes))
         } else {
             String::new()
         };
         format!(
-            "the disk of {folder} is nearly full: {} MB free, storage.diskReserve keeps {} MB; no message is stored here until there is room. Delete or move files, or enlarge the disk{small}",
-            mb(self.free),
-            mb(reserve)
+            "the disk of {folder} is nearly full: {} MB free, storage.diskReserve keeps {} MB; no message is stored here until there is room. Delete or move files, or enlarge the disk{small_disk_hint}",
+            mb(self.free_bytes),
+            mb(reserve_bytes)
         )
     }
 }
@@ -59,21 +59,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_disk_is_named_with_what_to_do_and_does_not_flap() {
-        let disk = |free: u64, size: u64| Disk { folder: "/srv/raft".into(), free: free << 20, used: 0, size: size << 20 };
-        let reserve = 800_u64 << 20;
-        assert!(disk(799, 9000).is_full(reserve, false) && !disk(800, 9000).is_full(reserve, false));
-        assert!(disk(899, 9000).is_full(reserve, true) && !disk(900, 9000).is_full(reserve, true));
-        let text = disk(799, 9000).explain(reserve);
+    fn full_disk_has_hysteresis_and_advice() {
+        let disk_space = |free_mb: u64, total_mb: u64| DiskSpace {
+            folder: "/srv/raft".into(),
+            free_bytes: free_mb << 20,
+            used_bytes: 0,
+            total_bytes: total_mb << 20,
+        };
+        let reserve_bytes = 800_u64 << 20;
+        assert!(disk_space(799, 9000).is_full(reserve_bytes, false) && !disk_space(800, 9000).is_full(reserve_bytes, false));
+        assert!(disk_space(899, 9000).is_full(reserve_bytes, true) && !disk_space(900, 9000).is_full(reserve_bytes, true));
+        let text = disk_space(799, 9000).full_message(reserve_bytes);
         assert!(text.contains("disk of /srv/raft") && text.contains("799 MB free") && !text.contains("lower"), "{text}");
-        assert!(disk(500, 1000).explain(reserve).contains("lower storage.diskReserve: the whole disk has 1000 MB"));
+        assert!(disk_space(500, 1000).full_message(reserve_bytes).contains("lower storage.diskReserve: the whole disk has 1000 MB"));
     }
 
     #[test]
-    fn a_folder_that_is_not_there_yet_has_the_disk_above_it() {
-        let here = Disk::of(Path::new("/proc/none/at/all")).unwrap();
-        assert_eq!((here.folder.as_path(), here.free), (Path::new("/proc/none/at/all"), 0));
-        let root = Disk::of(Path::new("/")).unwrap();
-        assert!(root.size > 0 && root.used + root.free <= root.size);
+    fn missing_folder_uses_its_nearest_parent() {
+        let missing = DiskSpace::for_folder(Path::new("/proc/none/at/all")).unwrap();
+        assert_eq!((missing.folder.as_path(), missing.free_bytes), (Path::new("/proc/none/at/all"), 0));
+        let root = DiskSpace::for_folder(Path::new("/")).unwrap();
+        assert!(root.total_bytes > 0 && root.used_bytes + root.free_bytes <= root.total_bytes);
     }
 }

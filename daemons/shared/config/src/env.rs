@@ -10,38 +10,38 @@ use std::path::{Path, PathBuf};
 pub struct Env {
     vars: BTreeMap<String, String>,
     /// Base of relative folders in the configuration. `None`: unknown, so relative folders stay as they are.
-    folder: Option<PathBuf>,
+    working_dir: Option<PathBuf>,
 }
 
 impl Env {
     /// Reads the environment of this process. No other code reads it.
     #[expect(clippy::disallowed_methods, reason = "the one place that the ban points to")]
-    pub fn process() -> Self {
-        let text = |name: &str, value: OsString| match value.into_string() {
+    pub fn from_process() -> Self {
+        let decode = |name: &str, value: OsString| match value.into_string() {
             Ok(value) => Some(value),
             // Keep the variable, so that loading reports it. Skipping it would silently change the configuration.
             Err(value) => name.starts_with("WK_").then(|| value.to_string_lossy().into_owned()),
         };
         let vars = std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value)));
-        let vars = vars.filter_map(|(name, value)| text(&name, value).map(|value| (name, value))).collect();
+        let vars = vars.filter_map(|(name, value)| decode(&name, value).map(|value| (name, value))).collect();
         // A working folder that was deleted has no path.
-        Self { vars, folder: std::env::current_dir().ok() }
+        Self { vars, working_dir: std::env::current_dir().ok() }
     }
 
     /// Creates an environment from pairs, without a working folder.
     pub fn from_pairs<K: Into<String>, V: Into<String>>(pairs: impl IntoIterator<Item = (K, V)>) -> Self {
-        Self { vars: pairs.into_iter().map(|(k, v)| (k.into(), v.into())).collect(), folder: None }
+        Self { vars: pairs.into_iter().map(|(k, v)| (k.into(), v.into())).collect(), working_dir: None }
     }
 
     /// Returns the environment with another working folder, which must be an absolute path.
     #[must_use]
-    pub fn in_folder(self, folder: impl Into<PathBuf>) -> Self {
-        Self { folder: Some(folder.into()), ..self }
+    pub fn with_working_dir(self, working_dir: impl Into<PathBuf>) -> Self {
+        Self { working_dir: Some(working_dir.into()), ..self }
     }
 
     /// Returns the folder in which the process was started.
-    pub fn folder(&self) -> Option<&Path> {
-        self.folder.as_deref()
+    pub fn working_dir(&self) -> Option<&Path> {
+        self.working_dir.as_deref()
     }
 
     /// Returns the value of a variable.

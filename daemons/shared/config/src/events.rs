@@ -11,7 +11,7 @@ pub const USER_ONLINE_STATUS: &str = "user.onlinestatus";
 /// A stored message was edited or deleted, or its stream has ended.
 pub const MSG_UPDATED: &str = "msg.updated";
 /// Names of all events.
-pub const NAMES: [&str; 4] = [MSG_NOTIFY, MSG_OFFLINE, USER_ONLINE_STATUS, MSG_UPDATED];
+pub const ALL_EVENTS: [&str; 4] = [MSG_NOTIFY, MSG_OFFLINE, USER_ONLINE_STATUS, MSG_UPDATED];
 /// Events of an endpoint that names none.
 pub const DEFAULT_EVENTS: [&str; 3] = [MSG_NOTIFY, MSG_OFFLINE, USER_ONLINE_STATUS];
 
@@ -20,27 +20,27 @@ pub const DEFAULT_ENDPOINT: &str = "default";
 
 impl Webhook {
     /// True when the endpoint `default` exists and wants this event.
-    pub fn wants(&self, event: &str) -> bool {
+    pub fn subscribes_to(&self, event: &str) -> bool {
         let has_backend = !self.http_addr.is_empty() || !self.grpc_addr.is_empty();
-        has_backend && focused(&self.focus_events, event)
+        has_backend && is_selected(&self.focus_events, event)
     }
 
     /// Returns the names of all endpoints that want this event.
-    pub fn wanted_by(&self, event: &str) -> Vec<&str> {
-        let further = self.endpoints.iter().filter(|endpoint| endpoint.wants(event)).map(|endpoint| endpoint.name.as_str());
-        self.wants(event).then_some(DEFAULT_ENDPOINT).into_iter().chain(further).collect()
+    pub fn subscribers(&self, event: &str) -> Vec<&str> {
+        let others = self.endpoints.iter().filter(|endpoint| endpoint.subscribes_to(event)).map(|endpoint| endpoint.name.as_str());
+        self.subscribes_to(event).then_some(DEFAULT_ENDPOINT).into_iter().chain(others).collect()
     }
 }
 
 impl Endpoint {
     /// True when the endpoint wants this event.
-    pub fn wants(&self, event: &str) -> bool {
-        focused(&self.events, event)
+    pub fn subscribes_to(&self, event: &str) -> bool {
+        is_selected(&self.events, event)
     }
 }
 
-fn focused(events: &[String], event: &str) -> bool {
-    if events.is_empty() { DEFAULT_EVENTS.contains(&event) } else { events.iter().any(|focused| focused == event) }
+fn is_selected(events: &[String], event: &str) -> bool {
+    if events.is_empty() { DEFAULT_EVENTS.contains(&event) } else { events.iter().any(|name| name == event) }
 }
 
 #[cfg(test)]
@@ -48,20 +48,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wants_what_is_focused_when_there_is_a_backend() {
+    fn endpoints_subscribe_to_their_selected_events() {
         let webhook = |http: &str, grpc: &str, focus: &[&str]| Webhook {
             http_addr: http.into(),
             grpc_addr: grpc.into(),
             focus_events: focus.iter().map(|&event| event.into()).collect(),
             ..Webhook::default()
         };
-        assert!(!webhook("", "", &[]).wants(MSG_NOTIFY) && !webhook("", "", &[MSG_NOTIFY]).wants(MSG_NOTIFY));
-        assert!(webhook("http://b", "", &[]).wants(MSG_OFFLINE) && webhook("", "b:1", &[]).wants(MSG_OFFLINE));
-        let focused = webhook("http://b", "", &["msg.offline", "msg"]);
-        assert!(focused.wants(MSG_OFFLINE) && !focused.wants(MSG_NOTIFY) && !focused.wants(USER_ONLINE_STATUS));
+        assert!(!webhook("", "", &[]).subscribes_to(MSG_NOTIFY) && !webhook("", "", &[MSG_NOTIFY]).subscribes_to(MSG_NOTIFY));
+        assert!(webhook("http://b", "", &[]).subscribes_to(MSG_OFFLINE) && webhook("", "b:1", &[]).subscribes_to(MSG_OFFLINE));
+        let filtered = webhook("http://b", "", &["msg.offline", "msg"]);
+        assert!(filtered.subscribes_to(MSG_OFFLINE) && !filtered.subscribes_to(MSG_NOTIFY) && !filtered.subscribes_to(USER_ONLINE_STATUS));
         let endpoint = |name: &str, events: Vec<String>| Endpoint { name: name.into(), events, ..Endpoint::default() };
         let endpoints = vec![endpoint("a", Vec::new()), endpoint("b", vec![MSG_NOTIFY.into()])];
-        let all = Webhook { endpoints, ..focused };
-        assert_eq!((all.wanted_by(MSG_NOTIFY), all.wanted_by(MSG_OFFLINE)), (vec!["a", "b"], vec!["default", "a"]));
+        let all = Webhook { endpoints, ..filtered };
+        assert_eq!((all.subscribers(MSG_NOTIFY), all.subscribers(MSG_OFFLINE)), (vec!["a", "b"], vec!["default", "a"]));
     }
 }

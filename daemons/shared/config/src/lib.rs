@@ -4,7 +4,7 @@
 //! The supervisor loads the configuration once and passes the resolved [`Config`] to every daemon as JSON. A daemon without a supervisor loads it in
 //! the same way.
 //!
-//! Only these functions do I/O: [`Env::process`], [`load_file`], and those that read the state of the machine, such as [`Disk::of`],
+//! Only these functions do I/O: [`Env::from_process`], [`load_file`], and those that read the state of the machine, such as [`DiskSpace::for_folder`],
 //! [`memory_limits`] and [`runtime_dir`].
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
@@ -13,36 +13,36 @@
 mod section;
 
 mod access;
-mod alike;
 mod check;
 mod disk;
+mod encoding;
 mod env;
 pub mod events;
 mod file;
+mod key_hints;
 mod load;
 mod machine;
-mod meant;
 mod memory;
-mod misplaced;
-mod moved;
 mod paths;
+mod plausibility;
 mod problem;
+mod relocate;
 mod runtime;
 mod schema;
+mod shared_settings;
 pub mod signing;
-mod text;
 mod typos;
 mod unused;
 mod value;
 
-pub use alike::unlike;
-pub use disk::Disk;
+pub use disk::DiskSpace;
 pub use env::Env;
-pub use load::{Inputs, JsonError, Loaded, load, load_file};
-pub use machine::{ip_toward, machine_ip};
+pub use load::{Inputs, JsonError, LoadedConfig, load, load_file};
+pub use machine::{local_ip_for, machine_ip};
 pub use memory::memory_limits;
-pub use moved::moved;
 pub use problem::{ConfigError, Problem};
+pub use relocate::relocate;
 pub use runtime::{RUNTIME_BASE_BYTES_MAX, RuntimeError, is_trusted_base, runtime_bases, runtime_dir};
 pub use schema::*;
-pub use value::{BadNetwork, ByteSize, Exact, HostPort, ListenAddr, Network, Orphans, PeerNode, Restart, Role, Secret};
+pub use shared_settings::differing_settings;
+pub use value::{ByteSize, Exact, HostPort, ListenAddr, Network, Orphans, ParseNetworkError, PeerNode, Restart, Role, Secret};

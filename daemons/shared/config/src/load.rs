@@ -5,23 +5,23 @@ use std::fs;
 use std::io::{self, Read};
 use std::path::Path;
 
+use crate::encoding::Decoded;
 use crate::env::Env;
 use crate::file::{self, Entries};
-use crate::problem::{ConfigError, Problem, component_of};
+use crate::problem::{ConfigError, Problem, component_for_key};
 use crate::schema::Config;
-use crate::section::{Check, Section, Walk, item_number};
-use crate::text::Decoded;
-use crate::unused::{is_of_original, is_own_section, is_unused};
-use crate::value::{ITEM_END, Raw, Value, written};
-use crate::{check, paths, text};
-use crate::{meant, misplaced};
+use crate::section::{Constraint, KeyVisitor, Section, item_number};
+use crate::unused::{is_in_new_section, is_original_only, is_unused};
+use crate::value::{ITEM_TERMINATOR, RawValue, Value, format_human};
+use crate::{check, encoding, paths};
+use crate::{key_hints, plausibility};
 
 /// Maximum size of the file. Unit: bytes.
 const FILE_BYTES_MAX: usize = 1 << 20;
 /// Prefix of environment variables for keys.
-const PREFIX: &str = "WK_";
+const ENV_PREFIX: &str = "WK_";
 /// Prefixes of `WK_` variables that are not configuration keys. They are used to launch daemons, for logging, or by tools and tests.
-const OTHER_VARS: &[&str] = &[
+const NON_CONFIG_VARS: &[&str] = &[
     "WK_INSTANCE",
     "WK_LISTEN_",
     "WK_LAST_END",
@@ -53,56 +53,57 @@ pub struct Inputs<'a> {
     /// True: unknown keys are errors.
     pub strict: bool,
     /// Keys to treat as not set, in all sources. This allows loading a refused configuration without its invalid keys.
-    pub without: &'a [String],
+    pub ignored_keys: &'a [String],
 }
 
 /// A valid configuration.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Loaded {
+pub struct LoadedConfig {
     /// Values of all keys.
     pub config: Config,
     /// Warnings of one line each, to be logged once.
     pub warnings: Vec<String>,
     /// Source of each key that was set, by its name in lower case: `wukongim.yaml:12`, `environment WK_ADDR`, `flag --data`.
     pub sources: BTreeMap<String, String>,
-    /// Values that are probably mistakes, such as a time without a unit. A start ignores them with a warning ([`Problem::as_left_out`]). `check` and
+    /// Values that are probably mistakes, such as a time without a unit. A start ignores them with a warning ([`Problem::to_ignored_warning`]). `check` and
     /// `reload` refuse them.
-    pub left_out: Vec<Problem>,
+    pub ignored_values: Vec<Problem>,
     /// Overridden values, by key in lower case. Each text names the source with the next lower priority and its value: `wukongim.yaml:1 says /data`.
-    pub overruled: BTreeMap<String, String>,
+    pub overridden: BTreeMap<String, String>,
 }
 
 /// Reads the file `path`, if it is given, and loads the configuration. A missing file is a problem unless `ignore_missing` is true.
 ///
 /// # Errors
 /// [`ConfigError`] with every problem.
-pub fn load_file(path: Option<&Path>, ignore_missing: bool, inputs: &Inputs<'_>) -> Result<Loaded, ConfigError> {
+pub fn load_file(path: Option<&Path>, ignore_missing: bool, inputs: &Inputs<'_>) -> Result<LoadedConfig, ConfigError> {
     let Some(path) = path else { return load(inputs) };
     let name = path.display().to_string();
-    let bytes = match read(path) {
+    let bytes = match read_limited(path) {
         Ok(bytes) if bytes.len() <= FILE_BYTES_MAX => bytes,
         Ok(_) => return Err(file_error(&name, "the file is larger than 1 MB")),
         Err(err) if err.kind() == io::ErrorKind::NotFound && ignore_missing => return load(inputs),
         Err(err) => return Err(file_error(&name, &format!("the file cannot be read: {err}"))),
     };
-    let short = path.file_name().map_or_else(|| name.clone(), |n| n.to_string_lossy().into_owned());
-    let text = match text::decode(&bytes) {
+    let file_name = path.file_name().map_or_else(|| name.clone(), |n| n.to_string_lossy().into_owned());
+    let text = match encoding::decode(&bytes) {
         Ok(Decoded::Text(text)) => text,
-        Ok(Decoded::Marked(marked)) => {
-            let lines = file::unknown_letters(&marked);
+        Ok(Decoded::Lossy(lossy_text)) => {
+            let lines = file::undecodable_lines(&lossy_text);
             if !lines.is_empty() {
-                let problem = |(line, hidden)| file_problem(&format!("{short}:{line}"), &text::question(&bytes, line, hidden));
+                let problem =
+                    |(line, is_secret)| file_problem(&format!("{file_name}:{line}"), &encoding::encoding_advice(&bytes, line, is_secret));
                 return Err(ConfigError { problems: lines.into_iter().map(problem).collect() });
             }
-            marked
+            lossy_text
         }
-        Err((line, what)) => return Err(file_error(&format!("{short}:{line}"), &what)),
+        Err((line, message)) => return Err(file_error(&format!("{file_name}:{line}"), &message)),
     };
-    load(&Inputs { file: Some((&short, &text)), ..inputs.clone() })
+    load(&Inputs { file: Some((&file_name, &text)), ..inputs.clone() })
 }
 
 /// Reads one byte more than allowed, to detect a file that is too large.
-fn read(path: &Path) -> io::Result<Vec<u8>> {
+fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     fs::File::open(path)?.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
     Ok(bytes)
@@ -112,48 +113,48 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
 ///
 /// # Errors
 /// [`ConfigError`] with every problem.
-pub fn load(inputs: &Inputs<'_>) -> Result<Loaded, ConfigError> {
+pub fn load(inputs: &Inputs<'_>) -> Result<LoadedConfig, ConfigError> {
     let mut loader = Loader::default();
     if let Some((name, text)) = inputs.file {
         name.clone_into(&mut loader.file_name);
-        let read = file::parse(name, text);
-        loader.entries = read.entries;
-        loader.problems = read.problems;
-        loader.warnings = read.warnings;
-        loader.typos = read.typos;
+        let parsed = file::parse(name, text);
+        loader.entries = parsed.entries;
+        loader.problems = parsed.problems;
+        loader.warnings = parsed.warnings;
+        loader.typos = parsed.typos;
     }
-    loader.vars = inputs.env.iter().filter(|(name, _)| name.starts_with(PREFIX)).map(|(k, v)| (k.to_owned(), v.to_owned())).collect();
-    loader.without = inputs.without.iter().map(|key| key.to_ascii_lowercase()).collect();
+    loader.vars = inputs.env.iter().filter(|(name, _)| name.starts_with(ENV_PREFIX)).map(|(k, v)| (k.to_owned(), v.to_owned())).collect();
+    loader.ignored_keys = inputs.ignored_keys.iter().map(|key| key.to_ascii_lowercase()).collect();
     loader.flags = inputs.flags.iter().map(|(k, v, f)| (k.to_ascii_lowercase(), (v.clone(), (*f).to_owned()))).collect();
     let mut config = Config::default();
     config.walk(&mut loader);
-    loader.unknown(inputs.strict);
-    loader.rest_of_typos(inputs.strict);
-    let moved_in = loader.entries.keys().any(|key| is_of_original(key));
-    paths::resolve(&mut config, &inputs.env, &loader.given, moved_in, &mut loader.warnings);
-    check::forget_unasked(&mut config, &mut loader.warnings);
-    check::check(&config, &loader.given, &mut loader.problems, &mut loader.warnings);
+    loader.report_unknown_keys(inputs.strict);
+    loader.report_remaining_typos(inputs.strict);
+    let is_from_original = loader.entries.keys().any(|key| is_original_only(key));
+    paths::resolve(&mut config, &inputs.env, &loader.sources, is_from_original, &mut loader.warnings);
+    check::clear_unused_bad_urls(&mut config, &mut loader.warnings);
+    check::check(&config, &loader.sources, &mut loader.problems, &mut loader.warnings);
     // Drop all problems of keys that are treated as not set, such as a duplicate, or a default that conflicts with other values.
-    loader.problems.retain(|problem| !loader.without.contains(&problem.key.to_ascii_lowercase()));
+    loader.problems.retain(|problem| !loader.ignored_keys.contains(&problem.key.to_ascii_lowercase()));
     if loader.problems.is_empty() {
-        let Loader { warnings, given: sources, left_out, overruled, .. } = loader;
-        Ok(Loaded { config, warnings, sources, left_out, overruled })
+        let Loader { warnings, sources, ignored_values, overridden, .. } = loader;
+        Ok(LoadedConfig { config, warnings, sources, ignored_values, overridden })
     } else {
-        loader.problems.append(&mut loader.left_out);
+        loader.problems.append(&mut loader.ignored_values);
         Err(ConfigError { problems: loader.problems })
     }
 }
 
-fn file_error(place: &str, text: &str) -> ConfigError {
-    ConfigError { problems: vec![file_problem(place, text)] }
+fn file_error(source: &str, text: &str) -> ConfigError {
+    ConfigError { problems: vec![file_problem(source, text)] }
 }
 
-fn file_problem(place: &str, text: &str) -> Problem {
-    Problem { component: "config", key: String::new(), value: String::new(), allowed: text.to_owned(), place: place.to_owned() }
+fn file_problem(source: &str, text: &str) -> Problem {
+    Problem { component: "config", key: String::new(), value: String::new(), allowed: text.to_owned(), source: source.to_owned() }
 }
 
 /// Keys that were set, in lower case, with their source.
-pub(crate) type Given = BTreeMap<String, String>;
+pub(crate) type KeySources = BTreeMap<String, String>;
 
 /// Sets each key from the source with the highest priority.
 #[derive(Default)]
@@ -165,55 +166,55 @@ struct Loader {
     /// Environment variables that may be keys: name and value.
     vars: Vec<(String, String)>,
     flags: BTreeMap<String, (String, String)>,
-    /// See [`Inputs::without`]; lower case.
-    without: BTreeSet<String>,
+    /// See [`Inputs::ignored_keys`]; lower case.
+    ignored_keys: BTreeSet<String>,
     prefix: Vec<String>,
     /// All keys of the schema: maps lower case to the documented form.
-    known: BTreeMap<String, String>,
-    given: Given,
+    known_keys: BTreeMap<String, String>,
+    sources: KeySources,
     /// Text of the value with the highest priority so far, for each key.
-    said: BTreeMap<String, String>,
-    overruled: BTreeMap<String, String>,
+    current_values: BTreeMap<String, String>,
+    overridden: BTreeMap<String, String>,
     problems: Vec<Problem>,
-    /// See [`Loaded::left_out`].
-    left_out: Vec<Problem>,
+    /// See [`LoadedConfig::ignored_values`].
+    ignored_values: Vec<Problem>,
     warnings: Vec<String>,
 }
 
-impl Walk for Loader {
-    fn field(&mut self, key: &'static str, slot: &mut dyn Value, check: Option<&dyn Check>) {
-        let path = join(&self.prefix, key);
+impl KeyVisitor for Loader {
+    fn field(&mut self, key: &'static str, target: &mut dyn Value, constraint: Option<&dyn Constraint>) {
+        let path = join_key(&self.prefix, key);
         let lower = path.to_ascii_lowercase();
-        if self.without.contains(&lower) {
+        if self.ignored_keys.contains(&lower) {
             // Also ignore typos in the line of this key.
             if let Some(entry) = self.entries.get(&lower) {
                 self.typos.remove(&entry.line);
             }
-            self.known.insert(lower, path);
+            self.known_keys.insert(lower, path);
             return;
         }
         if let Some(entry) = self.entries.get(&lower) {
-            let (place, line) = (format!("{}:{}", self.file_name, entry.line), entry.line);
-            let before = self.problems.len();
-            self.set(&path, &entry.raw.clone(), place, slot, check);
-            if let Some(problem) = self.problems.get_mut(before)
+            let (source, line) = (format!("{}:{}", self.file_name, entry.line), entry.line);
+            let problem_count = self.problems.len();
+            self.set(&path, &entry.raw.clone(), source, target, constraint);
+            if let Some(problem) = self.problems.get_mut(problem_count)
                 && let Some(typo) = self.typos.remove(&line)
             {
                 problem.allowed.push_str(&format!("; {typo}"));
             }
         }
-        if let Some((var, text)) = self.vars.iter().find(|(var, _)| names(var, &path)).cloned() {
-            let place = format!("environment {var}");
-            if text::is_unknown(&text) {
-                self.problems.push(problem(&path, &Raw::Text(text), "a value in UTF-8".to_owned(), place));
+        if let Some((var, text)) = self.vars.iter().find(|(var, _)| is_env_var_for(var, &path)).cloned() {
+            let source = format!("environment {var}");
+            if encoding::has_undecodable(&text) {
+                self.problems.push(problem(&path, &RawValue::Text(text), "a value in UTF-8".to_owned(), source));
             } else {
-                self.set(&path, &Raw::Text(text), place, slot, check);
+                self.set(&path, &RawValue::Text(text), source, target, constraint);
             }
         }
         if let Some((text, flag)) = self.flags.get(&lower).cloned() {
-            self.set(&path, &Raw::Text(text), format!("flag {flag}"), slot, check);
+            self.set(&path, &RawValue::Text(text), format!("flag {flag}"), target, constraint);
         }
-        self.known.insert(lower, path);
+        self.known_keys.insert(lower, path);
     }
 
     fn enter(&mut self, section: &str) {
@@ -224,9 +225,9 @@ impl Walk for Loader {
         self.prefix.pop();
     }
 
-    fn items(&mut self, _now: usize) -> usize {
-        let list = join(&self.prefix, "");
-        let (lower, var) = (list.to_ascii_lowercase(), variable(&list));
+    fn list_len(&mut self, _len: usize) -> usize {
+        let list = join_key(&self.prefix, "");
+        let (lower, var) = (list.to_ascii_lowercase(), env_var_name(&list));
         let in_file = self.entries.keys().filter_map(|key| item_number(key.strip_prefix(&lower)?, '.'));
         let in_environment = self.vars.iter().filter_map(|(name, _)| item_number(name.strip_prefix(&var)?, '_'));
         in_file.chain(in_environment).max().unwrap_or(0)
@@ -234,44 +235,47 @@ impl Walk for Loader {
 }
 
 impl Loader {
-    fn set(&mut self, path: &str, raw: &Raw, place: String, slot: &mut dyn Value, check: Option<&dyn Check>) {
-        if let Some(allowed) = meant::instead(path, raw, slot, check) {
-            self.left_out.push(problem(path, raw, allowed, place));
+    fn set(&mut self, path: &str, raw: &RawValue, source: String, target: &mut dyn Value, constraint: Option<&dyn Constraint>) {
+        if let Some(allowed) = plausibility::mistake_advice(path, raw, target, constraint) {
+            self.ignored_values.push(problem(path, raw, allowed, source));
             return;
         }
-        let allowed = match slot.set(raw) {
+        let allowed = match target.set(raw) {
             Ok(false) => return,
-            Ok(true) => match check.and_then(|c| c.refuse(slot)) {
-                None => return self.take(path, if slot.is_secret() { "***".to_owned() } else { slot.show() }, place),
+            Ok(true) => match constraint.and_then(|c| c.violation(target)) {
+                None => return self.record(path, if target.is_secret() { "***".to_owned() } else { target.show() }, source),
                 Some(allowed) => allowed,
             },
             Err(allowed) => allowed,
         };
-        self.problems.push(problem(path, raw, allowed, place));
+        self.problems.push(problem(path, raw, allowed, source));
     }
 
     /// Records the value of a key. It is used unless a later source overrides it.
-    fn take(&mut self, path: &str, value: String, place: String) {
+    fn record(&mut self, path: &str, value: String, source: String) {
         // An invalid value from a lower source no longer matters.
-        self.left_out.retain(|problem| problem.key != path);
+        self.ignored_values.retain(|problem| problem.key != path);
         let key = path.to_ascii_lowercase();
-        let before = self.given.insert(key.clone(), place).zip(self.said.insert(key.clone(), value.clone()));
-        if let Some((place, other)) = before.filter(|(_, other)| *other != value) {
-            self.overruled.insert(key, format!("{place} says {other}"));
+        let previous = self.sources.insert(key.clone(), source).zip(self.current_values.insert(key.clone(), value.clone()));
+        if let Some((source, other)) = previous.filter(|(_, other)| *other != value) {
+            self.overridden.insert(key, format!("{source} says {other}"));
         }
     }
 
     /// Reports keys of the file and environment variables that belong to no field.
-    fn unknown(&mut self, strict: bool) {
+    fn report_unknown_keys(&mut self, strict: bool) {
         for (lower, entry) in &self.entries {
-            if self.without.contains(lower) {
+            if self.ignored_keys.contains(lower) {
                 continue;
             }
-            if let Some(shown) = self.known.get(lower) {
-                if let Some((section, line)) = entry.below.as_ref().filter(|_| misplaced::stands_below(entry, &self.known)) {
-                    let place = format!("{}:{}", self.file_name, entry.line);
-                    let text =
-                        format!("{shown} ({place}) follows {section} in line {line} but is not in it: indent it if it belongs there");
+            if let Some(documented_key) = self.known_keys.get(lower) {
+                if let Some((section, line)) =
+                    entry.empty_section_above.as_ref().filter(|_| key_hints::is_missing_indent(entry, &self.known_keys))
+                {
+                    let source = format!("{}:{}", self.file_name, entry.line);
+                    let text = format!(
+                        "{documented_key} ({source}) follows {section} in line {line} but is not in it: indent it if it belongs there"
+                    );
                     self.warnings.push(text);
                 }
                 continue;
@@ -280,33 +284,33 @@ impl Loader {
                 self.warnings.push(format!("no effect: {}", entry.key));
                 continue;
             }
-            let place = format!("{}:{}", self.file_name, entry.line);
+            let source = format!("{}:{}", self.file_name, entry.line);
             let hint = match self.typos.remove(&entry.line) {
                 Some(typo) => format!(": {typo}"),
-                None => misplaced::hint(entry, &self.known),
+                None => key_hints::unknown_key_hint(entry, &self.known_keys),
             };
-            if strict || is_own_section(lower) {
+            if strict || is_in_new_section(lower) {
                 let allowed = format!("a known key{hint}");
-                let value = entry.raw.show();
-                self.problems.push(Problem { component: component_of(&entry.key), key: entry.key.clone(), value, allowed, place });
+                let value = entry.raw.to_text();
+                self.problems.push(Problem { component: component_for_key(&entry.key), key: entry.key.clone(), value, allowed, source });
             } else {
-                self.warnings.push(format!("unknown key: {} ({place}){hint}", entry.key));
+                self.warnings.push(format!("unknown key: {} ({source}){hint}", entry.key));
             }
         }
-        for (name, _) in self.vars.iter().filter(|(name, _)| !OTHER_VARS.iter().any(|other| name.starts_with(other))) {
-            if !self.known.values().any(|key| names(name, key)) {
+        for (name, _) in self.vars.iter().filter(|(name, _)| !NON_CONFIG_VARS.iter().any(|other| name.starts_with(other))) {
+            if !self.known_keys.values().any(|key| is_env_var_for(name, key)) {
                 self.warnings.push(format!("no effect: environment {name}"));
             }
         }
     }
 }
 
-fn problem(path: &str, raw: &Raw, allowed: String, place: String) -> Problem {
-    let value = if is_secret_key(path) { "***".to_owned() } else { raw.show() };
-    Problem { component: component_of(path), key: path.to_owned(), value, allowed, place }
+fn problem(path: &str, raw: &RawValue, allowed: String, source: String) -> Problem {
+    let value = if is_secret_key(path) { "***".to_owned() } else { raw.to_text() };
+    Problem { component: component_for_key(path), key: path.to_owned(), value, allowed, source }
 }
 
-fn join(prefix: &[String], key: &str) -> String {
+fn join_key(prefix: &[String], key: &str) -> String {
     let mut path = prefix.join(".");
     if !path.is_empty() {
         path.push('.');
@@ -317,27 +321,27 @@ fn join(prefix: &[String], key: &str) -> String {
 
 impl Loader {
     /// Reports the typos that no other message has mentioned. They are in values that were accepted, or in lines that YAML joined to another line.
-    fn rest_of_typos(&mut self, strict: bool) {
+    fn report_remaining_typos(&mut self, strict: bool) {
         for (line, typo) in std::mem::take(&mut self.typos) {
-            let place = format!("{}:{line}", self.file_name);
+            let source = format!("{}:{line}", self.file_name);
             if strict {
-                self.problems.push(file_problem(&place, &typo));
+                self.problems.push(file_problem(&source, &typo));
             } else {
-                self.warnings.push(format!("{typo} ({place})"));
+                self.warnings.push(format!("{typo} ({source})"));
             }
         }
     }
 }
 
 /// True when the environment variable belongs to the key: `WK_CLUSTER_NODEID` to `cluster.nodeId`.
-fn names(var: &str, key: &str) -> bool {
-    var == variable(key)
+fn is_env_var_for(var: &str, key: &str) -> bool {
+    var == env_var_name(key)
 }
 
 /// Returns the environment variable of a key, or the prefix of the variables for a section.
-fn variable(key: &str) -> String {
+fn env_var_name(key: &str) -> String {
     let upper = |c: char| if matches!(c, '.' | '-') { '_' } else { c.to_ascii_uppercase() };
-    PREFIX.chars().chain(key.chars().map(upper)).collect()
+    ENV_PREFIX.chars().chain(key.chars().map(upper)).collect()
 }
 
 /// True for keys whose values are hidden, even if they are invalid.
@@ -349,15 +353,15 @@ pub(crate) fn is_secret_key(path: &str) -> bool {
 }
 
 /// Collects (key, text, is secret) for every field.
-struct Dump {
-    text: fn(&dyn Value) -> String,
+struct Dumper {
+    format: fn(&dyn Value) -> String,
     prefix: Vec<String>,
     entries: Vec<(String, String, bool)>,
 }
 
-impl Walk for Dump {
-    fn field(&mut self, key: &'static str, slot: &mut dyn Value, _check: Option<&dyn Check>) {
-        self.entries.push((join(&self.prefix, key), (self.text)(slot), slot.is_secret()));
+impl KeyVisitor for Dumper {
+    fn field(&mut self, key: &'static str, target: &mut dyn Value, _constraint: Option<&dyn Constraint>) {
+        self.entries.push((join_key(&self.prefix, key), (self.format)(target), target.is_secret()));
     }
 
     fn enter(&mut self, section: &str) {
@@ -368,25 +372,25 @@ impl Walk for Dump {
         self.prefix.pop();
     }
 
-    fn items(&mut self, now: usize) -> usize {
-        now
+    fn list_len(&mut self, len: usize) -> usize {
+        len
     }
 }
 
 /// Sets each field from a dump.
-struct Restore {
+struct Restorer {
     prefix: Vec<String>,
-    texts: BTreeMap<String, String>,
+    values: BTreeMap<String, String>,
     /// Keys whose values were refused.
     refused: Vec<String>,
 }
 
-impl Walk for Restore {
-    fn field(&mut self, key: &'static str, slot: &mut dyn Value, _check: Option<&dyn Check>) {
-        let path = join(&self.prefix, key);
+impl KeyVisitor for Restorer {
+    fn field(&mut self, key: &'static str, target: &mut dyn Value, _constraint: Option<&dyn Constraint>) {
+        let path = join_key(&self.prefix, key);
         // A key that the writer did not know keeps its default.
-        if let Some(text) = self.texts.remove(&path)
-            && slot.set(&Raw::Text(text)).is_err()
+        if let Some(text) = self.values.remove(&path)
+            && target.set(&RawValue::Text(text)).is_err()
         {
             self.refused.push(path);
         }
@@ -400,9 +404,9 @@ impl Walk for Restore {
         self.prefix.pop();
     }
 
-    fn items(&mut self, _now: usize) -> usize {
-        let list = join(&self.prefix, "");
-        self.texts.keys().filter_map(|key| item_number(key.strip_prefix(&list)?, '.')).max().unwrap_or(0)
+    fn list_len(&mut self, _len: usize) -> usize {
+        let list = join_key(&self.prefix, "");
+        self.values.keys().filter_map(|key| item_number(key.strip_prefix(&list)?, '.')).max().unwrap_or(0)
     }
 }
 
@@ -421,10 +425,10 @@ impl Config {
     /// Returns (key, value) of every field in the order of the schema, with secrets as `***`. This is the effective configuration for operators.
     #[must_use]
     pub fn entries(&self) -> Vec<(String, String)> {
-        let hide = |(k, v, secret): (_, String, _)| {
-            (k, if secret { "***".to_owned() } else { v.trim_end_matches(ITEM_END).replace(ITEM_END, " ") })
+        let mask_secret = |(k, v, secret): (_, String, _)| {
+            (k, if secret { "***".to_owned() } else { v.trim_end_matches(ITEM_TERMINATOR).replace(ITEM_TERMINATOR, " ") })
         };
-        self.dump(written).into_iter().map(hide).collect()
+        self.dump(format_human).into_iter().map(mask_secret).collect()
     }
 
     /// Returns the whole configuration as JSON, including secrets, for the sealed descriptor `config`.
@@ -432,11 +436,11 @@ impl Config {
     /// # Panics
     /// Never: a map of strings is valid JSON.
     pub fn to_json(&self) -> String {
-        serde_json::to_string(&self.texts()).expect("a map of strings is always valid JSON")
+        serde_json::to_string(&self.to_map()).expect("a map of strings is always valid JSON")
     }
 
     /// Returns all keys with their values, including secrets. [`Config::to_json`] writes them.
-    pub fn texts(&self) -> BTreeMap<String, String> {
+    pub fn to_map(&self) -> BTreeMap<String, String> {
         self.dump(|value| value.show()).into_iter().map(|(k, v, _)| (k, v)).collect()
     }
 
@@ -446,7 +450,7 @@ impl Config {
     /// # Errors
     /// [`JsonError`] for other text, or for a value that this version refuses.
     pub fn from_json(text: &str) -> Result<Self, JsonError> {
-        let (config, mut refused) = Self::known_of_json(text)?;
+        let (config, mut refused) = Self::from_json_lenient(text)?;
         refused.pop().map_or(Ok(config), |key| Err(JsonError::Key(key)))
     }
 
@@ -454,21 +458,21 @@ impl Config {
     ///
     /// # Errors
     /// [`JsonError`] for other text.
-    pub fn known_of_json(text: &str) -> Result<(Self, Vec<String>), JsonError> {
-        let mut restore = Restore { prefix: Vec::new(), texts: serde_json::from_str(text)?, refused: Vec::new() };
+    pub fn from_json_lenient(text: &str) -> Result<(Self, Vec<String>), JsonError> {
+        let mut restorer = Restorer { prefix: Vec::new(), values: serde_json::from_str(text)?, refused: Vec::new() };
         let mut config = Self::default();
-        config.walk(&mut restore);
-        Ok((config, restore.refused))
+        config.walk(&mut restorer);
+        Ok((config, restorer.refused))
     }
 
-    fn dump(&self, text: fn(&dyn Value) -> String) -> Vec<(String, String, bool)> {
-        let mut dump = Dump { text, prefix: Vec::new(), entries: Vec::new() };
-        self.clone().walk(&mut dump);
-        dump.entries
+    fn dump(&self, format: fn(&dyn Value) -> String) -> Vec<(String, String, bool)> {
+        let mut dumper = Dumper { format, prefix: Vec::new(), entries: Vec::new() };
+        self.clone().walk(&mut dumper);
+        dumper.entries
     }
 }
 
 #[cfg(test)]
-mod tests;
+mod mistake_tests;
 #[cfg(test)]
-mod typed;
+mod tests;

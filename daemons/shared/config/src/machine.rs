@@ -7,58 +7,58 @@ use std::{fs, io};
 
 use crate::schema::Cluster;
 
-/// Returns the address that this machine uses to reach `other`. No packet is sent.
+/// Returns the address that this machine uses to reach `remote`. No packet is sent.
 ///
 /// # Errors
-/// There is no route to `other`.
-pub fn ip_toward(other: SocketAddr) -> io::Result<IpAddr> {
-    let any = if other.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-    let socket = UdpSocket::bind(any)?;
-    socket.connect(other)?;
+/// There is no route to `remote`.
+pub fn local_ip_for(remote: SocketAddr) -> io::Result<IpAddr> {
+    let bind_addr = if remote.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+    let socket = UdpSocket::bind(bind_addr)?;
+    socket.connect(remote)?;
     Ok(socket.local_addr()?.ip())
 }
 
 /// Returns the address that this machine uses to reach the internet. In a closed network it is the address in that network. While there is no
 /// network, it is the last known address, or else the loopback address. The address may change while a process runs.
 pub fn machine_ip() -> IpAddr {
-    static LAST: Mutex<IpAddr> = Mutex::new(IpAddr::V4(Ipv4Addr::LOCALHOST));
-    let found = found_ip();
-    let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
+    static LAST_IP: Mutex<IpAddr> = Mutex::new(IpAddr::V4(Ipv4Addr::LOCALHOST));
+    let found = detect_ip();
+    let mut last = LAST_IP.lock().unwrap_or_else(PoisonError::into_inner);
     *last = found.unwrap_or(*last);
     *last
 }
 
-fn found_ip() -> Option<IpAddr> {
+fn detect_ip() -> Option<IpAddr> {
     // An address that no machine has (RFC 5737).
-    let nowhere = SocketAddr::from(([192, 0, 2, 1], 9));
-    let is_wired = |interface: &str| Path::new("/sys/class/net").join(interface).join("device").exists();
-    let nearby = || ip_toward(neighbour(&fs::read_to_string("/proc/net/route").ok()?, is_wired)?).ok();
-    ip_toward(nowhere).ok().or_else(nearby)
+    let test_net_addr = SocketAddr::from(([192, 0, 2, 1], 9));
+    let is_physical = |interface: &str| Path::new("/sys/class/net").join(interface).join("device").exists();
+    let lan_ip = || local_ip_for(lan_address(&fs::read_to_string("/proc/net/route").ok()?, is_physical)?).ok();
+    local_ip_for(test_net_addr).ok().or_else(lan_ip)
 }
 
-/// Returns an address in a network of this machine. `routes` is the text of `/proc/net/route`. `is_wired` returns true for a physical interface, and
+/// Returns an address in a network of this machine. `routes` is the text of `/proc/net/route`. `is_physical` returns true for a physical interface, and
 /// false for a bridge of containers.
-fn neighbour(routes: &str, is_wired: impl Fn(&str) -> bool) -> Option<SocketAddr> {
+fn lan_address(routes: &str, is_physical: impl Fn(&str) -> bool) -> Option<SocketAddr> {
     let network = |line: &str| {
         let mut fields = line.split_ascii_whitespace();
         let (interface, network) = (fields.next()?, u32::from_str_radix(fields.next()?, 16).ok()?);
         // The kernel prints the address as a number in the byte order of this machine.
-        let first = u32::from_be_bytes(network.to_ne_bytes()) | 1;
-        (network != 0).then(|| (is_wired(interface), SocketAddr::from((Ipv4Addr::from(first), 9))))
+        let first_host = u32::from_be_bytes(network.to_ne_bytes()) | 1;
+        (network != 0).then(|| (is_physical(interface), SocketAddr::from((Ipv4Addr::from(first_host), 9))))
     };
     let networks: Vec<(bool, SocketAddr)> = routes.lines().skip(1).filter_map(network).collect();
-    networks.iter().find(|(wired, _)| *wired).or(networks.first()).map(|(_, address)| *address)
+    networks.iter().find(|(physical, _)| *physical).or(networks.first()).map(|(_, address)| *address)
 }
 
 impl Cluster {
     /// True when the configuration names other nodes, or allows them to join. Otherwise the node is alone.
-    pub fn has_others(&self) -> bool {
-        !self.token.is_empty() || self.seed.iter().chain(&self.init_nodes).any(|other| other.id != self.node_id)
+    pub fn is_multi_node(&self) -> bool {
+        !self.token.is_empty() || self.seed.iter().chain(&self.init_nodes).any(|peer| peer.id != self.node_id)
     }
 
     /// True when another node creates the cluster: this node has a seed, or another initial node has a lower number.
-    pub fn joins(&self) -> bool {
-        self.seed.iter().any(|other| other.id != self.node_id) || self.init_nodes.iter().any(|other| other.id < self.node_id)
+    pub fn joins_existing(&self) -> bool {
+        self.seed.iter().any(|peer| peer.id != self.node_id) || self.init_nodes.iter().any(|peer| peer.id < self.node_id)
     }
 }
 
@@ -68,26 +68,26 @@ mod tests {
     use crate::value::PeerNode;
 
     #[test]
-    fn the_lowest_number_of_a_list_makes_the_cluster() {
-        let of = |id| PeerNode { id, ..PeerNode::default() };
-        let listed = |node_id| Cluster { node_id, init_nodes: vec![of(1001), of(1002)], ..Cluster::default() };
-        assert_eq!([1001, 1002].map(|id| listed(id).joins()), [false, true]);
-        assert!(Cluster { seed: vec![of(1002)], ..listed(1001) }.joins());
-        assert!(!Cluster::default().joins());
+    fn lowest_node_id_creates_the_cluster() {
+        let peer = |id| PeerNode { id, ..PeerNode::default() };
+        let cluster = |node_id| Cluster { node_id, init_nodes: vec![peer(1001), peer(1002)], ..Cluster::default() };
+        assert_eq!([1001, 1002].map(|id| cluster(id).joins_existing()), [false, true]);
+        assert!(Cluster { seed: vec![peer(1002)], ..cluster(1001) }.joins_existing());
+        assert!(!Cluster::default().joins_existing());
     }
 
     #[cfg(target_endian = "little")]
     #[test]
-    fn a_machine_in_a_closed_network_has_an_address_there() {
+    fn finds_lan_address_without_default_route() {
         let routes = "Iface\tDestination\tGateway\tFlags\ndocker0\t000011AC\t00000000\t0001\neth0\t0001A8C0\t00000000\t0001\n";
-        let near = |wired: &str| neighbour(routes, |interface| interface == wired).map(|address| address.ip().to_string());
-        assert_eq!([near("eth0"), near("")], [Some("192.168.1.1".to_owned()), Some("172.17.0.1".to_owned())]);
-        assert_eq!(neighbour("Iface\tDestination\n", |_| true), None);
+        let lan_ip = |physical: &str| lan_address(routes, |interface| interface == physical).map(|address| address.ip().to_string());
+        assert_eq!([lan_ip("eth0"), lan_ip("")], [Some("192.168.1.1".to_owned()), Some("172.17.0.1".to_owned())]);
+        assert_eq!(lan_address("Iface\tDestination\n", |_| true), None);
     }
 
     #[test]
-    fn a_machine_reaches_itself_by_its_own_address() {
-        let own = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        assert_eq!(ip_toward(own).unwrap(), own.ip());
+    fn local_ip_for_loopback_is_loopback() {
+        let local = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        assert_eq!(local_ip_for(local).unwrap(), local.ip());
     }
 }

@@ -4,53 +4,53 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use crate::env::Env;
-use crate::load::Given;
+use crate::load::KeySources;
 use crate::schema::{Config, Mode};
 use crate::value::ListenAddr;
 
-/// Sets the values that depend on other keys or on the machine: folders, and which machines can reach the API by default. `moved_in` is true when the
+/// Sets the values that depend on other keys or on the machine: folders, and which machines can reach the API by default. `is_from_original` is true when the
 /// file has keys that only the original uses.
-pub(crate) fn resolve(config: &mut Config, env: &Env, given: &Given, moved_in: bool, warnings: &mut Vec<String>) {
+pub(crate) fn resolve(config: &mut Config, env: &Env, sources: &KeySources, is_from_original: bool, warnings: &mut Vec<String>) {
     let home = Path::new(env.get("HOME").filter(|h| h.starts_with('/')).unwrap_or("/var/lib"));
-    for (key, path) in places(config) {
-        let Some(whole) = whole(path, home, env.folder()) else { continue };
+    for (key, path) in path_keys(config) {
+        let Some(absolute) = absolute_path(path, home, env.working_dir()) else { continue };
         // A systemd service runs in `/`, so a relative path probably does not mean what the user intended.
-        if !path.starts_with('~') && env.folder() == Some(Path::new("/")) {
-            warnings.push(format!("{key} = {path:?} means {whole}, as the node is started in /: write the whole path"));
+        if !path.starts_with('~') && env.working_dir() == Some(Path::new("/")) {
+            warnings.push(format!("{key} = {path:?} means {absolute}, as the node is started in /: write the whole path"));
         }
-        *path = whole;
+        *path = absolute;
     }
-    if let Some(logs) = whole(&config.logger.dir, home, None) {
+    if let Some(logs) = absolute_path(&config.logger.dir, home, None) {
         config.logger.dir = logs;
     }
     // Without a token the API listens only on loopback (docs/protocol/configuration.md §5).
     // In a container nothing outside could reach it then, so it listens on all addresses, and the published ports control access.
     let in_container = env.get("WK_CONTAINER").is_some_and(|v| !v.is_empty());
-    let open = !config.https_only && (!config.manager_token.is_empty() || in_container);
+    let is_public = !config.https_only && (!config.manager_token.is_empty() || in_container);
     // COMPAT: the first release had no demo, but its example file set `demo.on` and `demo.addr` to these values.
     // If a file still has them, they count as not set.
-    let example = config.demo.on && config.demo.addr == ListenAddr::any(5172);
-    let kept = example && given.contains_key("demo.on") && !given.contains_key("demo.kill");
-    if kept {
+    let is_example_demo = config.demo.on && config.demo.addr == ListenAddr::any(5172);
+    let is_old_example = is_example_demo && sources.contains_key("demo.on") && !sources.contains_key("demo.kill");
+    if is_old_example {
         warnings.push(
             "the chat demo is closed to other machines, because its settings come from an old example: demo.kill: false opens it".into(),
         );
     }
-    let asked = |key: &str| given.contains_key(key) && !(kept && key.starts_with("demo."));
+    let is_explicit = |key: &str| sources.contains_key(key) && !(is_old_example && key.starts_with("demo."));
     let addresses = [("httpaddr", &mut config.http_addr), ("manager.addr", &mut config.manager.addr), ("demo.addr", &mut config.demo.addr)];
     for (key, addr) in addresses {
-        if !asked(key) {
-            *addr = if open { ListenAddr::any(addr.port()) } else { ListenAddr::local(addr.port()) };
+        if !is_explicit(key) {
+            *addr = if is_public { ListenAddr::any(addr.port()) } else { ListenAddr::local(addr.port()) };
         }
     }
-    if (moved_in || kept) && !asked("httpaddr") {
-        warnings.extend(config.api_is_local());
+    if (is_from_original || is_old_example) && !is_explicit("httpaddr") {
+        warnings.extend(config.local_api_warning());
     }
     // The demo gives tokens to anonymous visitors.
-    config.demo.on &= asked("demo.on") || config.mode != Mode::Release && !config.token_auth_on;
+    config.demo.on &= is_explicit("demo.on") || config.mode != Mode::Release && !config.token_auth_on;
     // Do not warn in a container whose configuration does not mention the demo, because only published ports can be reached.
-    let is_written = asked("demo.on") || asked("demo.addr");
-    if config.demo.on && !config.demo.addr.0.ip().is_loopback() && !asked("demo.kill") && (is_written || !in_container) {
+    let is_demo_explicit = is_explicit("demo.on") || is_explicit("demo.addr");
+    if config.demo.on && !config.demo.addr.0.ip().is_loopback() && !is_explicit("demo.kill") && (is_demo_explicit || !in_container) {
         warnings.push(format!(
             "whoever reaches {} can use the chat demo, which gives out tokens: set demo.on: false to close it, \
              or demo.kill: false to keep it",
@@ -60,19 +60,19 @@ pub(crate) fn resolve(config: &mut Config, env: &Env, given: &Given, moved_in: b
 }
 
 /// Returns the absolute path for a folder. `None`: it is already absolute, or its base is unknown.
-fn whole(typed: &str, home: &Path, folder: Option<&Path>) -> Option<String> {
-    let path = Path::new(typed);
-    let whole = match path.strip_prefix("~") {
+fn absolute_path(raw_path: &str, home: &Path, working_dir: Option<&Path>) -> Option<String> {
+    let path = Path::new(raw_path);
+    let absolute = match path.strip_prefix("~") {
         Ok(rest) => home.join(rest),
-        Err(_) if typed.is_empty() || path.is_absolute() => return None,
-        Err(_) => folder?.join(path),
+        Err(_) if raw_path.is_empty() || path.is_absolute() => return None,
+        Err(_) => working_dir?.join(path),
     };
     // Removes the dot of `./data`.
-    Some(whole.components().collect::<PathBuf>().display().to_string())
+    Some(absolute.components().collect::<PathBuf>().display().to_string())
 }
 
 /// Keys whose paths are relative to the folder in which the node was started. `logger.dir` is not included, because it is relative to `rootDir`.
-fn places(config: &mut Config) -> [(&'static str, &mut String); 11] {
+fn path_keys(config: &mut Config) -> [(&'static str, &mut String); 11] {
     [
         ("rootDir", &mut config.root_dir),
         ("dataDir", &mut config.data_dir),
@@ -90,7 +90,7 @@ fn places(config: &mut Config) -> [(&'static str, &mut String); 11] {
 
 impl Config {
     /// Returns a warning if only this machine can reach the HTTP API. It is meant for users of the original, whose API is open to all machines.
-    pub fn api_is_local(&self) -> Option<String> {
+    pub fn local_api_warning(&self) -> Option<String> {
         let text = format!(
             "the HTTP API answers this machine only (httpAddr is {}), unlike the original: set managerToken and send it from your \
              backend, or set httpAddr: 0.0.0.0:{}",
@@ -152,7 +152,7 @@ impl Config {
 
     /// Number of threads for the raft groups on a machine with `cores` cores. The raft groups need a quarter of the CPU time of the node. With fewer
     /// than four cores, more threads would not help.
-    pub fn group_threads(&self, cores: usize) -> usize {
+    pub fn raft_group_threads(&self, cores: usize) -> usize {
         match (self.cluster.threads, cores) {
             (0, ..=3) => 1,
             (0, cores) => (cores / 4).clamp(2, 64),
@@ -162,29 +162,29 @@ impl Config {
 
     /// Returns the addresses advertised to clients, in this order: TCP, WebSocket, WebSocket with TLS, TCP with TLS. Empty: the listener is off.
     #[must_use]
-    pub fn for_clients(&self, machine_ip: IpAddr) -> [String; 4] {
-        let at = |addr: Option<ListenAddr>| addr.map_or(machine_ip, |addr| addr.reached_at(machine_ip));
+    pub fn advertised_addrs(&self, machine_ip: IpAddr) -> [String; 4] {
+        let host_ip = |addr: Option<ListenAddr>| addr.map_or(machine_ip, |addr| addr.connect_ip(machine_ip));
         [
-            self.external_tcp_addr(at(Some(self.addr))),
-            self.external_ws_addr(at(Some(self.ws_addr))),
-            self.external_wss_addr(at(self.wss_addr)),
-            self.external_tls_addr(at(self.tls_addr)),
+            self.external_tcp_addr(host_ip(Some(self.addr))),
+            self.external_ws_addr(host_ip(Some(self.ws_addr))),
+            self.external_wss_addr(host_ip(self.wss_addr)),
+            self.external_tls_addr(host_ip(self.tls_addr)),
         ]
     }
 
     /// TCP address for clients, returned by `/route`. `machine_ip` is used when `external.ip` is empty.
     pub fn external_tcp_addr(&self, machine_ip: IpAddr) -> String {
-        or(&self.external.tcp_addr, || format!("{}:{}", self.external_ip(machine_ip), self.addr.port()))
+        non_empty_or(&self.external.tcp_addr, || format!("{}:{}", self.external_ip(machine_ip), self.addr.port()))
     }
 
     /// WebSocket address for clients, returned by `/route`.
     pub fn external_ws_addr(&self, machine_ip: IpAddr) -> String {
-        or(&self.external.ws_addr, || format!("ws://{}:{}", self.external_ip(machine_ip), self.ws_addr.port()))
+        non_empty_or(&self.external.ws_addr, || format!("ws://{}:{}", self.external_ip(machine_ip), self.ws_addr.port()))
     }
 
     /// WebSocket address with TLS for clients, returned by `/route`. Empty when `wssAddr` is off.
     pub fn external_wss_addr(&self, machine_ip: IpAddr) -> String {
-        or(&self.external.wss_addr, || match self.wss_addr {
+        non_empty_or(&self.external.wss_addr, || match self.wss_addr {
             Some(addr) => format!("wss://{}:{}", self.external_ip(machine_ip), addr.port()),
             None => String::new(),
         })
@@ -192,7 +192,7 @@ impl Config {
 
     /// TCP address with TLS for clients, returned by `/route`. Empty when `tlsAddr` is off.
     pub fn external_tls_addr(&self, machine_ip: IpAddr) -> String {
-        or(&self.external.tls_addr, || match self.tls_addr {
+        non_empty_or(&self.external.tls_addr, || match self.tls_addr {
             Some(addr) => format!("{}:{}", self.external_ip(machine_ip), addr.port()),
             None => String::new(),
         })
@@ -207,43 +207,43 @@ impl Config {
 
     /// Returns the files of the certificate and of its private key.
     pub fn tls_files(&self) -> (PathBuf, PathBuf) {
-        let certificate = or(&self.tls.cert_file, || self.wss_config.cert_file.clone());
-        let key = or(&self.tls.key_file, || or(&self.wss_config.key_file, || certificate.clone()));
+        let certificate = non_empty_or(&self.tls.cert_file, || self.wss_config.cert_file.clone());
+        let key = non_empty_or(&self.tls.key_file, || non_empty_or(&self.wss_config.key_file, || certificate.clone()));
         (certificate.into(), key.into())
     }
 
     /// Base URL of the HTTP API, for `/varz` and the demo.
     pub fn external_api_url(&self, machine_ip: IpAddr) -> String {
-        or(&self.external.api_url, || format!("http://{}:{}", self.external_ip(machine_ip), self.http_addr.port()))
+        non_empty_or(&self.external.api_url, || format!("http://{}:{}", self.external_ip(machine_ip), self.http_addr.port()))
     }
 
     /// Address of the manager, for `/varz`.
     pub fn external_manager_addr(&self, machine_ip: IpAddr) -> String {
-        or(&self.external.manager_addr, || format!("{}:{}", self.external_ip(machine_ip), self.manager.addr.port()))
+        non_empty_or(&self.external.manager_addr, || format!("{}:{}", self.external_ip(machine_ip), self.manager.addr.port()))
     }
 
     fn external_ip(&self, machine_ip: IpAddr) -> String {
-        or(&self.external.ip, || machine_ip.to_string())
+        non_empty_or(&self.external.ip, || machine_ip.to_string())
     }
 }
 
-fn or(text: &str, other: impl FnOnce() -> String) -> String {
-    if text.is_empty() { other() } else { text.to_owned() }
+fn non_empty_or(text: &str, fallback: impl FnOnce() -> String) -> String {
+    if text.is_empty() { fallback() } else { text.to_owned() }
 }
 
 #[cfg(test)]
 mod tests {
     use crate::{Env, Inputs, load};
 
-    fn read(folder: &str, text: &str) -> crate::Loaded {
-        let env = Env::from_pairs([("HOME", "/home/im/")]).in_folder(folder);
+    fn load_in(folder: &str, text: &str) -> crate::LoadedConfig {
+        let env = Env::from_pairs([("HOME", "/home/im/")]).with_working_dir(folder);
         load(&Inputs { file: Some(("w.yaml", text)), env, ..Inputs::default() }).unwrap()
     }
 
     #[test]
-    fn relative_folders_begin_where_the_node_is_started() {
+    fn relative_paths_resolve_against_working_dir() {
         let text = "rootDir: ./wukongimdata\nlogger: {dir: l}\nstorage: {raftDir: ../raft}\nsupervisor: {runtimeDir: run}\n";
-        let loaded = read("/srv/im", text);
+        let loaded = load_in("/srv/im", text);
         let config = &loaded.config;
         assert_eq!(config.root_dir, "/srv/im/wukongimdata");
         assert_eq!(config.data_path().to_str(), Some("/srv/im/wukongimdata/data"));
@@ -254,24 +254,24 @@ mod tests {
     }
 
     #[test]
-    fn raft_groups_get_threads_by_the_machine_unless_they_are_set() {
-        let config = |threads: &str| read("/srv/im", &format!("cluster: {{threads: {threads}}}\n")).config;
-        assert_eq!([1, 2, 3, 4, 16, 64, 1000].map(|cores| config("0").group_threads(cores)), [1, 1, 1, 2, 4, 16, 64]);
-        assert_eq!([1, 64].map(|cores| config("3").group_threads(cores)), [3, 3]);
+    fn raft_threads_default_from_core_count() {
+        let config = |threads: &str| load_in("/srv/im", &format!("cluster: {{threads: {threads}}}\n")).config;
+        assert_eq!([1, 2, 3, 4, 16, 64, 1000].map(|cores| config("0").raft_group_threads(cores)), [1, 1, 1, 2, 4, 16, 64]);
+        assert_eq!([1, 64].map(|cores| config("3").raft_group_threads(cores)), [3, 3]);
     }
 
     #[test]
-    fn the_home_folder_is_meant_wherever_a_folder_stands() {
-        let config = read("/srv/im", "dataDir: ~/d\nlogger: {dir: ~/logs}\nstorage: {raftDir: /raft}\n").config;
+    fn tilde_expands_in_all_path_keys() {
+        let config = load_in("/srv/im", "dataDir: ~/d\nlogger: {dir: ~/logs}\nstorage: {raftDir: /raft}\n").config;
         assert_eq!((config.root_dir.as_str(), config.data_dir.as_str()), ("/home/im/wukongim", "/home/im/d"));
         assert_eq!((config.logs_path().to_str(), config.raft_path().to_str()), (Some("/home/im/logs"), Some("/raft")));
     }
 
     #[test]
-    fn the_demo_is_open_to_others_only_when_somebody_meant_it() {
+    fn demo_is_public_only_when_explicit() {
         let old = "demo:\n  on: true\n  addr: 0.0.0.0:5172\n";
         let demo = |text: &str| {
-            let demo = read("/srv/im", text).config.demo;
+            let demo = load_in("/srv/im", text).config.demo;
             (demo.on, demo.addr.0.ip().is_loopback())
         };
         assert_eq!((demo(""), demo(old)), ((true, true), (true, true)));
@@ -282,22 +282,22 @@ mod tests {
     }
 
     #[test]
-    fn an_open_demo_of_an_old_file_is_named_with_what_closes_it() {
-        let said = |demo: &str| {
-            let loaded = read("/srv/im", &format!("mode: release\ndemo: {{{demo}}}\n"));
+    fn public_demo_warning_says_how_to_close_it() {
+        let demo_warnings = |demo: &str| {
+            let loaded = load_in("/srv/im", &format!("mode: release\ndemo: {{{demo}}}\n"));
             (loaded.config.demo.on, loaded.warnings.into_iter().filter(|warning| warning.contains("chat demo")).collect::<Vec<_>>())
         };
-        let (on, warnings) = said("on: true, addr: 0.0.0.0:5173");
+        let (on, warnings) = demo_warnings("on: true, addr: 0.0.0.0:5173");
         assert!(
-            on && matches!(warnings.as_slice(), [one] if one.contains("0.0.0.0:5173") && one.contains("demo.on: false")),
+            on && matches!(warnings.as_slice(), [warning] if warning.contains("0.0.0.0:5173") && warning.contains("demo.on: false")),
             "{warnings:?}"
         );
-        let (on, warnings) = said("on: true, addr: 0.0.0.0:5172");
-        assert!(!on && matches!(warnings.as_slice(), [one] if one.contains("demo.kill: false opens it")), "{warnings:?}");
-        for meant in ["on: true, addr: 0.0.0.0:5173, kill: false", "on: true, addr: 127.0.0.1:5173", "addr: 0.0.0.0:5173"] {
-            assert_eq!(said(meant).1, [""; 0], "{meant}");
+        let (on, warnings) = demo_warnings("on: true, addr: 0.0.0.0:5172");
+        assert!(!on && matches!(warnings.as_slice(), [warning] if warning.contains("demo.kill: false opens it")), "{warnings:?}");
+        for explicit in ["on: true, addr: 0.0.0.0:5173, kill: false", "on: true, addr: 127.0.0.1:5173", "addr: 0.0.0.0:5173"] {
+            assert_eq!(demo_warnings(explicit).1, [""; 0], "{explicit}");
         }
-        let warns = |text: &str| read("/srv/im", text).warnings.iter().any(|warning| warning.contains("chat demo"));
+        let warns = |text: &str| load_in("/srv/im", text).warnings.iter().any(|warning| warning.contains("chat demo"));
         assert!(warns("managerToken: t\n"), "its default address is then open");
         assert!(warns("managerToken: t\nmode: release\ndemo: {on: true}\n"));
         assert!(!warns("managerToken: t\nmode: release\n") && !warns("") && !warns("mode: release\ndemo: {on: true}\n"));
@@ -305,8 +305,8 @@ mod tests {
 
     /// The example file for the second node of the original.
     #[test]
-    fn who_moves_in_with_the_example_of_the_second_node_hears_of_the_open_demo() {
-        let loaded = read(
+    fn original_second_node_example_warns_about_demo() {
+        let loaded = load_in(
             "/srv/im",
             "mode: \"release\"\naddr: \"tcp://0.0.0.0:5120\"\nhttpAddr: \"0.0.0.0:5002\"\nrootDir: \"./wukongimdata/2\"\nstress: true\n\
              demo:\n  on: true\n  addr: \"0.0.0.0:5173\"  \ncluster:\n  nodeId: 2\n  apiUrl: \"http://127.0.0.1:5002\"\nauth:\n  kind: 'jwt'\n",
@@ -316,10 +316,10 @@ mod tests {
 
     /// With systemd the working folder is `/`.
     #[test]
-    fn a_relative_folder_of_a_service_is_said_with_the_path_that_it_means() {
-        let loaded = read("/", "rootDir: ./data\ndataDir: ~/d\n");
+    fn warns_about_relative_path_when_started_in_root() {
+        let loaded = load_in("/", "rootDir: ./data\ndataDir: ~/d\n");
         assert_eq!(loaded.config.root_dir, "/data");
-        let said: Vec<_> = loaded.warnings.iter().filter(|w| w.contains("means")).collect();
-        assert_eq!(said, ["rootDir = \"./data\" means /data, as the node is started in /: write the whole path"]);
+        let warnings: Vec<_> = loaded.warnings.iter().filter(|w| w.contains("means")).collect();
+        assert_eq!(warnings, ["rootDir = \"./data\" means /data, as the node is started in /: write the whole path"]);
     }
 }

@@ -14,22 +14,22 @@ pub struct Problem {
     /// Allowed values, or a description of the problem.
     pub allowed: String,
     /// Source of the value: `wukongim.yaml:12`, `environment WK_CLUSTER_ADDR`, `flag --data`.
-    pub place: String,
+    pub source: String,
 }
 
 impl Problem {
     /// Returns the warning to log when the node starts and ignores this value.
-    pub fn as_left_out(&self) -> String {
-        format!("{} = {:?} is ignored: expected {} ({})", self.key, self.value, self.allowed, self.place)
+    pub fn to_ignored_warning(&self) -> String {
+        format!("{} = {:?} is ignored: expected {} ({})", self.key, self.value, self.allowed, self.source)
     }
 }
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.key.is_empty() {
-            return write!(f, "{}: {} ({})", self.component, self.allowed, self.place);
+            return write!(f, "{}: {} ({})", self.component, self.allowed, self.source);
         }
-        write!(f, "{}: {} = {:?} is refused: expected {} ({})", self.component, self.key, self.value, self.allowed, self.place)
+        write!(f, "{}: {} = {:?} is refused: expected {} ({})", self.component, self.key, self.value, self.allowed, self.source)
     }
 }
 
@@ -53,7 +53,7 @@ impl fmt::Display for ConfigError {
 impl std::error::Error for ConfigError {}
 
 /// Returns the component that uses a key.
-pub(crate) fn component_of(key: &str) -> &'static str {
+pub(crate) fn component_for_key(key: &str) -> &'static str {
     let section = key.split('.').next().unwrap_or_default().to_ascii_lowercase();
     match section.as_str() {
         "cluster" | "raft" | "storage" | "membership" | "db" => "cluster",

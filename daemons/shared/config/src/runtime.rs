@@ -32,18 +32,18 @@ pub fn runtime_bases(config: &Config, env: &Env, uid: u32) -> Vec<PathBuf> {
     bases
 }
 
-/// Returns the runtime folder of the node: `<base>/<nodeId>`. `usable` returns true if a base folder exists or can be created, and this process can
+/// Returns the runtime folder of the node: `<base>/<nodeId>`. `is_usable` returns true if a base folder exists or can be created, and this process can
 /// write to it. If none is usable, the last one is returned. The caller must create the folder with mode 0700 and check its owner.
 ///
-/// A base folder that systemd removes when the user logs out ([`goes_at_logout`]) is used only if the node's folder already exists in it.
+/// A base folder that systemd removes when the user logs out ([`is_removed_at_logout`]) is used only if the node's folder already exists in it.
 ///
 /// # Errors
 /// [`RuntimeError::TooLong`] when the base is longer than [`RUNTIME_BASE_BYTES_MAX`].
-pub fn runtime_dir(config: &Config, env: &Env, uid: u32, usable: impl Fn(&Path) -> bool) -> Result<PathBuf, RuntimeError> {
+pub fn runtime_dir(config: &Config, env: &Env, uid: u32, is_usable: impl Fn(&Path) -> bool) -> Result<PathBuf, RuntimeError> {
     let bases = runtime_bases(config, env, uid);
     let node = config.cluster.node_id.to_string();
-    let stays = |base: &Path| !goes_at_logout(base, env, Path::new("/var/lib/systemd/linger")) || base.join(&node).exists();
-    let base = bases.iter().find(|b| usable(b) && stays(b)).or(bases.last()).cloned().unwrap_or_default();
+    let is_persistent = |base: &Path| !is_removed_at_logout(base, env, Path::new("/var/lib/systemd/linger")) || base.join(&node).exists();
+    let base = bases.iter().find(|b| is_usable(b) && is_persistent(b)).or(bases.last()).cloned().unwrap_or_default();
     if base.as_os_str().len() > RUNTIME_BASE_BYTES_MAX {
         return Err(RuntimeError::TooLong(base));
     }
@@ -52,18 +52,20 @@ pub fn runtime_dir(config: &Config, env: &Env, uid: u32, usable: impl Fn(&Path) 
 
 /// True when no other user can have created this base folder. In `/tmp`, every user can create a folder with any name and put sockets there.
 pub fn is_trusted_base(base: &Path, uid: u32) -> bool {
-    let is_ours = |of: &Metadata| of.uid() == 0 || of.uid() == uid;
-    let Ok(there) = base.metadata() else { return true };
+    let is_ours = |metadata: &Metadata| metadata.uid() == 0 || metadata.uid() == uid;
+    let Ok(base_metadata) = base.metadata() else { return true };
     // Another owner is also trusted if only root or this user can create folders in the parent, as for `/run/wukongim`.
-    let is_given = || base.parent().and_then(|parent| parent.metadata().ok()).is_some_and(|of| is_ours(&of) && of.mode() & 0o002 == 0);
-    is_ours(&there) || is_given()
+    let is_parent_protected = || {
+        base.parent().and_then(|parent| parent.metadata().ok()).is_some_and(|metadata| is_ours(&metadata) && metadata.mode() & 0o002 == 0)
+    };
+    is_ours(&base_metadata) || is_parent_protected()
 }
 
 /// True when systemd removes the folder at the end of the user's last session. It does not if lingering is enabled for the user, which is shown by a
-/// file with the user's name in the folder `lingering`. Source: pam_systemd(8), loginctl(1).
-fn goes_at_logout(base: &Path, env: &Env, lingering: &Path) -> bool {
+/// file with the user's name in the folder `linger_dir`. Source: pam_systemd(8), loginctl(1).
+fn is_removed_at_logout(base: &Path, env: &Env, linger_dir: &Path) -> bool {
     let user = env.get("USER").or(env.get("LOGNAME")).filter(|user| !user.is_empty() && !user.contains('/'));
-    base.starts_with("/run/user") && !user.is_some_and(|user| lingering.join(user).exists())
+    base.starts_with("/run/user") && !user.is_some_and(|user| linger_dir.join(user).exists())
 }
 
 #[cfg(test)]
@@ -71,10 +73,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bases_in_order() {
+    fn picks_first_usable_base() {
         let mut config = Config::default();
         let env = Env::from_pairs([("XDG_RUNTIME_DIR", "/dev/shm"), ("TMPDIR", "/t")]);
-        let dir = |c: &Config, usable: &str| runtime_dir(c, &env, 7, |p| p == Path::new(usable));
+        let dir = |c: &Config, is_usable: &str| runtime_dir(c, &env, 7, |p| p == Path::new(is_usable));
         assert_eq!(dir(&config, "/run/wukongim"), Ok("/run/wukongim/1001".into()));
         assert_eq!(dir(&config, "/dev/shm/wukongim"), Ok("/dev/shm/wukongim/1001".into()));
         assert_eq!(dir(&config, "none"), Ok("/t/wukongim-7/1001".into()));
@@ -85,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_another_user_could_make_is_not_trusted() {
+    fn distrusts_base_of_another_user() {
         use std::os::unix::fs::PermissionsExt as _;
         let shared = tempfile::tempdir().unwrap();
         let base = shared.path().join("wukongim-7");
@@ -93,20 +95,21 @@ mod tests {
         std::fs::create_dir(&base).unwrap();
         // As root, the test must change the owner, so that the folder belongs to another user.
         std::os::unix::fs::chown(&base, (base.metadata().unwrap().uid() == 0).then_some(8), None).unwrap();
-        let maker = base.metadata().unwrap().uid();
+        let owner = base.metadata().unwrap().uid();
         std::fs::set_permissions(shared.path(), std::fs::Permissions::from_mode(0o1777)).unwrap();
-        assert!(is_trusted_base(&base, maker) && !is_trusted_base(&base, maker + 1));
+        assert!(is_trusted_base(&base, owner) && !is_trusted_base(&base, owner + 1));
     }
 
     #[test]
-    fn a_folder_that_goes_at_logout_is_left_alone() {
-        let lingering = tempfile::tempdir().unwrap();
-        std::fs::write(lingering.path().join("im"), "").unwrap();
-        let goes = |base: &str, user: &str| goes_at_logout(Path::new(base), &Env::from_pairs([("USER", user)]), lingering.path());
-        assert!(goes("/run/user/7/wukongim", "ann") && goes("/run/user/7/wukongim", ""));
-        assert!(!goes("/run/user/7/wukongim", "im") && !goes("/dev/shm/wukongim", "ann"));
+    fn skips_base_removed_at_logout() {
+        let linger_dir = tempfile::tempdir().unwrap();
+        std::fs::write(linger_dir.path().join("im"), "").unwrap();
+        let is_removed =
+            |base: &str, user: &str| is_removed_at_logout(Path::new(base), &Env::from_pairs([("USER", user)]), linger_dir.path());
+        assert!(is_removed("/run/user/7/wukongim", "ann") && is_removed("/run/user/7/wukongim", ""));
+        assert!(!is_removed("/run/user/7/wukongim", "im") && !is_removed("/dev/shm/wukongim", "ann"));
         let env = Env::from_pairs([("XDG_RUNTIME_DIR", "/run/user/7"), ("TMPDIR", "/t")]);
-        let taken = runtime_dir(&Config::default(), &env, 7, |base| !base.starts_with("/run/wukongim"));
-        assert_eq!(taken, Ok("/t/wukongim-7/1001".into()));
+        let chosen = runtime_dir(&Config::default(), &env, 7, |base| !base.starts_with("/run/wukongim"));
+        assert_eq!(chosen, Ok("/t/wukongim-7/1001".into()));
     }
 }

@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use crate::value::{ByteSize, ListenAddr, Secret, named};
+use crate::value::{ByteSize, ListenAddr, Secret, named_enum};
 
 mod alerts;
 mod clients;
+mod daemons;
 mod hooks;
-mod own;
 mod plugin;
 mod retention;
 mod tls;
@@ -16,8 +16,8 @@ mod webhook;
 
 pub use alerts::*;
 pub use clients::*;
+pub use daemons::*;
 pub use hooks::*;
-pub use own::*;
 pub use plugin::*;
 pub use retention::*;
 pub use tls::*;
@@ -25,7 +25,7 @@ pub use webhook::*;
 
 impl Config {
     /// Returns all possible keys. Lists of sections have one item.
-    pub(crate) fn every_key() -> impl Iterator<Item = String> {
+    pub(crate) fn all_keys() -> impl Iterator<Item = String> {
         let webhook = Webhook { endpoints: vec![Endpoint::default()], ..Webhook::default() };
         let alerts = Alerts { receivers: vec![AlertReceiver::default()], ..Alerts::default() };
         Self { webhook, alerts, ..Self::default() }.entries().into_iter().map(|(key, _)| key)
@@ -47,7 +47,7 @@ const fn h(n: u64) -> Duration {
     Duration::from_secs(n * 3600)
 }
 
-named! {
+named_enum! {
     /// Mode of the node. It sets the log level, and `release` hides the API pages.
     Mode {
         /// Logs at debug level.

@@ -26,7 +26,7 @@ macro_rules! section {
         }
 
         impl $crate::section::Section for $name {
-            fn walk(&mut self, walk: &mut dyn $crate::section::Walk) {
+            fn walk(&mut self, walk: &mut dyn $crate::section::KeyVisitor) {
                 $( section!(@field walk, $key, &mut self.$field $(, $range)?); )*
                 $( $(
                     walk.enter($subkey);
@@ -49,24 +49,24 @@ macro_rules! section {
 
 use std::ops::RangeInclusive;
 
-use crate::value::{Value, written};
+use crate::value::{Value, format_human};
 
 /// Part of the configuration with keys.
 pub(crate) trait Section {
     /// Visits all keys in the order of their declaration.
-    fn walk(&mut self, walk: &mut dyn Walk);
+    fn walk(&mut self, visitor: &mut dyn KeyVisitor);
 }
 
 /// Visitor of keys, which sets them, shows them, or collects their names.
-pub(crate) trait Walk {
-    /// Visits one key of the current section. `check` is the range check of the key, if it has one.
-    fn field(&mut self, key: &'static str, slot: &mut dyn Value, check: Option<&dyn Check>);
+pub(crate) trait KeyVisitor {
+    /// Visits one key of the current section. `constraint` is the range check of the key, if it has one.
+    fn field(&mut self, key: &'static str, target: &mut dyn Value, constraint: Option<&dyn Constraint>);
     /// Enters a section. Its name may contain dots.
     fn enter(&mut self, section: &str);
     /// Leaves the section.
     fn leave(&mut self);
-    /// Returns the length to which the current list is resized before its items are visited. `now` is its present length.
-    fn items(&mut self, now: usize) -> usize;
+    /// Returns the length to which the current list is resized before its items are visited. `len` is its present length.
+    fn list_len(&mut self, len: usize) -> usize;
 }
 
 /// Maximum number of items in a list of sections. Keys of further items are unknown keys.
@@ -74,26 +74,26 @@ pub(crate) const ITEMS_MAX: usize = 99;
 
 /// The keys of an item have its number in their path, from 1: `webhook.endpoints.1.name`.
 impl<T: Section + Default> Section for Vec<T> {
-    fn walk(&mut self, walk: &mut dyn Walk) {
-        let items = walk.items(self.len());
-        self.resize_with(items, T::default);
+    fn walk(&mut self, visitor: &mut dyn KeyVisitor) {
+        let len = visitor.list_len(self.len());
+        self.resize_with(len, T::default);
         for (number, item) in (1..).zip(self) {
-            walk.enter(&i32::to_string(&number));
-            item.walk(walk);
-            walk.leave();
+            visitor.enter(&i32::to_string(&number));
+            item.walk(visitor);
+            visitor.leave();
         }
     }
 }
 
 /// Parses the number of an item from the text after the name of its list: `1.name`, `1_NAME`.
-pub(crate) fn item_number(rest: &str, end: char) -> Option<usize> {
-    rest.split_once(end)?.0.parse().ok().filter(|number| (1..=ITEMS_MAX).contains(number))
+pub(crate) fn item_number(rest: &str, separator: char) -> Option<usize> {
+    rest.split_once(separator)?.0.parse().ok().filter(|number| (1..=ITEMS_MAX).contains(number))
 }
 
 /// Condition for one value.
-pub(crate) trait Check {
+pub(crate) trait Constraint {
     /// Returns the allowed values, if the present value is not allowed.
-    fn refuse(&self, slot: &dyn Value) -> Option<String>;
+    fn violation(&self, target: &dyn Value) -> Option<String>;
 }
 
 /// Inclusive range. For an optional key, 0 is always allowed and means that there is no limit.
@@ -105,14 +105,14 @@ impl<T> Bounds<T> {
     }
 }
 
-impl<T: Value + PartialOrd + Default> Check for Bounds<T> {
-    fn refuse(&self, slot: &dyn Value) -> Option<String> {
-        let slot = slot.as_any();
-        let value = match slot.downcast_ref::<Option<T>>() {
+impl<T: Value + PartialOrd + Default> Constraint for Bounds<T> {
+    fn violation(&self, target: &dyn Value) -> Option<String> {
+        let target = target.as_any();
+        let value = match target.downcast_ref::<Option<T>>() {
             Some(value) => value.as_ref().filter(|value| **value != T::default())?,
-            None => slot.downcast_ref::<T>()?,
+            None => target.downcast_ref::<T>()?,
         };
-        let (start, end) = (written(self.0.start()), written(self.0.end()));
+        let (start, end) = (format_human(self.0.start()), format_human(self.0.end()));
         (!self.0.contains(value))
             .then(|| if end == u64::MAX.to_string() { format!("at least {start}") } else { format!("{start} to {end}") })
     }
@@ -126,10 +126,10 @@ impl<T: Value + Default + Clone> Ranged<T> for Option<T> {}
 
 /// Visits a key with a range.
 pub(crate) fn ranged<T: Value + PartialOrd + Default, S: Ranged<T>>(
-    walk: &mut dyn Walk,
+    visitor: &mut dyn KeyVisitor,
     key: &'static str,
-    slot: &mut S,
+    target: &mut S,
     range: &Bounds<T>,
 ) {
-    walk.field(key, slot, Some(range));
+    visitor.field(key, target, Some(range));
 }

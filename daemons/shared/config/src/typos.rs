@@ -16,16 +16,16 @@ pub(crate) struct Typo {
 
 /// Words in the keys of the schema, in lower case.
 #[derive(Debug, Default)]
-pub(crate) struct Words {
+pub(crate) struct KeyWords {
     /// Last words of the keys.
     keys: BTreeSet<String>,
     /// All other words of the keys.
     sections: BTreeSet<String>,
 }
 
-impl Words {
+impl KeyWords {
     /// Splits whole keys: `cluster.nodeId`.
-    pub(crate) fn of(keys: impl IntoIterator<Item = String>) -> Self {
+    pub(crate) fn from_keys(keys: impl IntoIterator<Item = String>) -> Self {
         let mut words = Self::default();
         for key in keys {
             let lower = key.to_ascii_lowercase();
@@ -36,39 +36,40 @@ impl Words {
         words
     }
 
-    /// True when the word is the name of a key. If the line has no value (`bare`), the name of a section also counts.
-    fn has(&self, word: &str, bare: bool) -> bool {
+    /// True when the word is the name of a key. If the line has no value (`has_no_value`), the name of a section also counts.
+    fn contains(&self, word: &str, has_no_value: bool) -> bool {
         let word = word.to_ascii_lowercase();
         let last = word.rsplit('.').next().unwrap_or_default();
-        self.keys.contains(last) || (bare && self.sections.contains(last))
+        self.keys.contains(last) || (has_no_value && self.sections.contains(last))
     }
 }
 
-/// Returns the lines with typos, and the corrected text. `words` is called only when a line looks like a typo.
-pub(crate) fn find(text: &str, words: impl FnOnce() -> Words) -> (Vec<Typo>, String) {
-    let (mut typos, mut whole) = (Vec::new(), String::with_capacity(text.len()));
-    let words = std::cell::LazyCell::new(words);
-    for (line, number) in text.lines().zip(1..) {
-        let meant = KeyLine::read(line).filter(|read| !read.faults.is_empty() && words.has(read.key, read.value.is_empty()));
-        match meant {
-            Some(read) => {
-                whole.push_str(&read.meant(false));
+/// Returns the lines with typos, and the corrected text. `key_words` is called only when a line looks like a typo.
+pub(crate) fn find(text: &str, key_words: impl FnOnce() -> KeyWords) -> (Vec<Typo>, String) {
+    let (mut typos, mut corrected) = (Vec::new(), String::with_capacity(text.len()));
+    let key_words = std::cell::LazyCell::new(key_words);
+    for (line, line_number) in text.lines().zip(1..) {
+        let typo_line =
+            KeyLine::parse(line).filter(|parsed| !parsed.errors.is_empty() && key_words.contains(parsed.key, parsed.value.is_empty()));
+        match typo_line {
+            Some(parsed) => {
+                corrected.push_str(&parsed.corrected_line(false));
                 typos.push(Typo {
-                    line: number,
-                    key: read.key.to_owned(),
-                    text: format!("{}; write `{}`", told(&read.faults), read.meant(true)),
+                    line: line_number,
+                    key: parsed.key.to_owned(),
+                    text: format!("{}; write `{}`", summarize(&parsed.errors), parsed.corrected_line(true)),
                 });
             }
-            None => whole.push_str(line),
+            None => corrected.push_str(line),
         }
-        whole.push('\n');
+        corrected.push('\n');
     }
-    (typos, whole)
+    (typos, corrected)
 }
 
 /// Joins the first faults, which are enough to explain the problem.
-fn told(faults: &[String]) -> String {
-    match faults {
+fn summarize(errors: &[String]) -> String {
+    match errors {
         [first, second, _, ..] => format!("{first}, {second} and more"),
         few => few.join(", "),
     }
@@ -82,52 +83,55 @@ struct KeyLine<'a> {
     /// Corrected value.
     value: String,
     comment: &'a str,
-    faults: Vec<String>,
+    errors: Vec<String>,
 }
 
 impl<'a> KeyLine<'a> {
     /// Parses a line. `None`: it has no key.
-    fn read(line: &'a str) -> Option<Self> {
+    fn parse(line: &'a str) -> Option<Self> {
         let body = line.trim_start_matches(is_blank);
         if body.starts_with(['#', '-']) {
             return None;
         }
         let (indent, _) = line.split_at(line.len() - body.len());
-        let colon = body.chars().find(|c| plain(*c) == Some(':') || matches!(c, ':' | '='))?;
+        let colon = body.chars().find(|c| ascii_lookalike(*c) == Some(':') || matches!(c, ':' | '='))?;
         let (key, rest) = body.split_once(colon)?;
         let value = rest.trim_start_matches(is_blank);
         let (gap, _) = rest.split_at(rest.len() - value.len());
-        let mut faults = Vec::new();
-        faults.extend(
-            key.chars().find(|c| is_blank(*c) && *c != ' ' || is_quote(*c) && !c.is_ascii()).map(|c| format!("{} at the key", named(c))),
+        let mut errors = Vec::new();
+        errors.extend(
+            key.chars()
+                .find(|c| is_blank(*c) && *c != ' ' || is_quote(*c) && !c.is_ascii())
+                .map(|c| format!("{} at the key", describe_char(c))),
         );
-        faults.extend(indent.chars().find(|c| *c != ' ').map(|c| format!("{} before the key", named(c))));
+        errors.extend(indent.chars().find(|c| *c != ' ').map(|c| format!("{} before the key", describe_char(c))));
         match colon {
-            ':' if gap.is_empty() && !value.is_empty() => faults.push("no space after the colon".to_owned()),
+            ':' if gap.is_empty() && !value.is_empty() => errors.push("no space after the colon".to_owned()),
             ':' => {}
-            '=' => faults.push("= in place of :".to_owned()),
-            _ => faults.push(named(colon)),
+            '=' => errors.push("= in place of :".to_owned()),
+            _ => errors.push(describe_char(colon)),
         }
-        faults.extend(gap.chars().find(|c| !matches!(c, ' ' | '\t')).map(|c| format!("{} after the colon", named(c))));
+        errors.extend(gap.chars().find(|c| !matches!(c, ' ' | '\t')).map(|c| format!("{} after the colon", describe_char(c))));
         // The content of a comment does not matter, but there must be a space before it.
-        let begins = |(at, c): &(usize, char)| *c == '#' && (*at == 0 || value.split_at(*at).0.ends_with(is_blank));
-        let quoted = value.starts_with(['"', '\'']);
-        let (value, comment) = value.split_at(value.char_indices().find(begins).filter(|_| !quoted).map_or(value.len(), |(at, _)| at));
+        let starts_comment = |(index, c): &(usize, char)| *c == '#' && (*index == 0 || value.split_at(*index).0.ends_with(is_blank));
+        let is_quoted = value.starts_with(['"', '\'']);
+        let (value, comment) =
+            value.split_at(value.char_indices().find(starts_comment).filter(|_| !is_quoted).map_or(value.len(), |(index, _)| index));
         let space = value.chars().next_back().filter(|c| !comment.is_empty() && is_blank(*c) && !matches!(c, ' ' | '\t'));
-        faults.extend(space.map(|c| format!("{} before the comment", named(c))));
+        errors.extend(space.map(|c| format!("{} before the comment", describe_char(c))));
         let value = value.trim_end_matches(is_blank);
         let key = key.trim_matches(|c| is_blank(c) || is_quote(c));
-        let value = if quoted { value.to_owned() } else { meant_value(value, is_secret(key), &mut faults) };
+        let value = if is_quoted { value.to_owned() } else { correct_value(value, is_secret(key), &mut errors) };
         let widths = indent.chars().map(|c| match c {
             '\t' | '\u{3000}' => 2,
             c if is_invisible(c) => 0,
             _ => 1,
         });
-        Some(Self { indent: widths.sum(), key, value, comment, faults })
+        Some(Self { indent: widths.sum(), key, value, comment, errors })
     }
 
-    fn meant(&self, hidden: bool) -> String {
-        let value = if hidden && !self.value.is_empty() && is_secret(self.key) { "***" } else { &self.value };
+    fn corrected_line(&self, mask_secret: bool) -> String {
+        let value = if mask_secret && !self.value.is_empty() && is_secret(self.key) { "***" } else { &self.value };
         let line = format!("{:indent$}{}: {value}  {}", "", self.key, self.comment, indent = self.indent);
         line.trim_end().to_owned()
     }
@@ -139,27 +143,27 @@ fn is_secret(key: &str) -> bool {
 
 /// Corrects a value. Lookalike characters count as typos only if all other characters are ASCII, so text in another language keeps its punctuation.
 /// In a secret, only the surrounding quotes, unusual spaces and invisible characters are corrected.
-fn meant_value(value: &str, secret: bool, faults: &mut Vec<String>) -> String {
-    let ascii = !secret && value.chars().all(|c| c.is_ascii() || plain(c).is_some() || is_invisible(c));
-    let quoted = value.chars().count() > 1 && value.starts_with(is_quote) && value.ends_with(is_quote);
-    let mut meant = String::new();
-    for (at, c) in value.char_indices() {
-        let outer = quoted && (at == 0 || at + c.len_utf8() == value.len());
-        if c.is_ascii() || !(ascii || outer || is_blank(c) && !is_joiner(c)) {
-            meant.push(c);
+fn correct_value(value: &str, secret: bool, errors: &mut Vec<String>) -> String {
+    let is_ascii_like = !secret && value.chars().all(|c| c.is_ascii() || ascii_lookalike(c).is_some() || is_invisible(c));
+    let is_quoted = value.chars().count() > 1 && value.starts_with(is_quote) && value.ends_with(is_quote);
+    let mut corrected = String::new();
+    for (index, c) in value.char_indices() {
+        let is_outer_quote = is_quoted && (index == 0 || index + c.len_utf8() == value.len());
+        if c.is_ascii() || !(is_ascii_like || is_outer_quote || is_blank(c) && !is_joiner(c)) {
+            corrected.push(c);
             continue;
         }
-        let fault = named(c);
-        if !faults.contains(&fault) {
-            faults.push(fault);
+        let error = describe_char(c);
+        if !errors.contains(&error) {
+            errors.push(error);
         }
-        meant.extend(plain(c));
+        corrected.extend(ascii_lookalike(c));
     }
-    meant
+    corrected
 }
 
 /// Returns the ASCII character that looks like `c`.
-fn plain(c: char) -> Option<char> {
+fn ascii_lookalike(c: char) -> Option<char> {
     match c {
         '“' | '”' | '„' | '‟' | '«' | '»' | '‘' | '’' | '‚' | '‛' => Some('"'),
         '∶' | '꞉' | '︰' | '﹕' => Some(':'),
@@ -172,7 +176,7 @@ fn plain(c: char) -> Option<char> {
 }
 
 fn is_quote(c: char) -> bool {
-    matches!(c, '"' | '\'') || matches!(plain(c), Some('"' | '\''))
+    matches!(c, '"' | '\'') || matches!(ascii_lookalike(c), Some('"' | '\''))
 }
 
 fn is_invisible(c: char) -> bool {
@@ -189,15 +193,15 @@ fn is_blank(c: char) -> bool {
 }
 
 /// Describes a character in words, because most of these characters look like others.
-fn named(c: char) -> String {
-    let number = u32::from(c);
-    match (c, plain(c)) {
+fn describe_char(c: char) -> String {
+    let code_point = u32::from(c);
+    match (c, ascii_lookalike(c)) {
         ('\t', _) => "a tab".to_owned(),
         ('\u{a0}', _) => "a non-breaking space (U+00A0)".to_owned(),
         ('\u{3000}', _) => "a full-width space (U+3000)".to_owned(),
-        (_, Some(' ')) => format!("an unusual space (U+{number:04X})"),
-        (_, Some(meant)) => format!("{c} (U+{number:04X}) in place of {meant}"),
-        _ => format!("an invisible letter (U+{number:04X})"),
+        (_, Some(' ')) => format!("an unusual space (U+{code_point:04X})"),
+        (_, Some(ascii)) => format!("{c} (U+{code_point:04X}) in place of {ascii}"),
+        _ => format!("an invisible letter (U+{code_point:04X})"),
     }
 }
 
@@ -205,12 +209,12 @@ fn named(c: char) -> String {
 mod tests {
     use super::*;
 
-    fn words() -> Words {
-        Words::of(["tokenAuthOn", "external.ip", "managerToken", "addr", "rootDir"].map(str::to_owned))
+    fn words() -> KeyWords {
+        KeyWords::from_keys(["tokenAuthOn", "external.ip", "managerToken", "addr", "rootDir"].map(str::to_owned))
     }
 
     /// Typed text, corrected text, and a word of the explanation.
-    const TYPED: [(&str, &str, &str); 16] = [
+    const CASES: [(&str, &str, &str); 16] = [
         ("tokenAuthOn:true", "tokenAuthOn: true", "no space after the colon"),
         ("tokenAuthOn：true", "tokenAuthOn: true", "： (U+FF1A) in place of :"),
         ("external：", "external:", "U+FF1A"),
@@ -230,27 +234,27 @@ mod tests {
     ];
 
     #[test]
-    fn each_typo_is_named_with_the_line_that_was_meant() {
-        for (typed, meant, word) in TYPED {
-            let (typos, whole) = find(&format!("# 数据：x\n{typed}\n"), words);
-            assert_eq!(whole, format!("# 数据：x\n{meant}\n"), "{typed}");
-            let [typo] = typos.as_slice() else { panic!("{typed}: {typos:?}") };
-            assert!(typo.line == 2 && typo.text.contains(word) && typo.text.ends_with(&format!("; write `{meant}`")), "{typo:?}");
+    fn reports_each_typo_with_its_correction() {
+        for (input, expected, word) in CASES {
+            let (typos, corrected) = find(&format!("# 数据：x\n{input}\n"), words);
+            assert_eq!(corrected, format!("# 数据：x\n{expected}\n"), "{input}");
+            let [typo] = typos.as_slice() else { panic!("{input}: {typos:?}") };
+            assert!(typo.line == 2 && typo.text.contains(word) && typo.text.ends_with(&format!("; write `{expected}`")), "{typo:?}");
         }
     }
 
     #[test]
-    fn what_is_right_stays_as_it_is() {
-        let right = "rootDir: /数据：新（1）\nrootDir: \"/a：b\"\naddr: tcp://0.0.0.0:1  # 地址：x\naddr:\ttcp://x:1\t\n- ip:1\nhttp://x\n\n[a:1]\nip: # 默认：1\n";
-        let (typos, whole) = find(right, words);
-        assert_eq!((typos, whole), (Vec::new(), right.to_owned()));
+    fn valid_lines_are_unchanged() {
+        let valid = "rootDir: /数据：新（1）\nrootDir: \"/a：b\"\naddr: tcp://0.0.0.0:1  # 地址：x\naddr:\ttcp://x:1\t\n- ip:1\nhttp://x\n\n[a:1]\nip: # 默认：1\n";
+        let (typos, corrected) = find(valid, words);
+        assert_eq!((typos, corrected), (Vec::new(), valid.to_owned()));
         find("addr: tcp://0.0.0.0:1\n  ip: 1  # ok\n", || unreachable!("nothing looks like a typo"));
     }
 
     #[test]
-    fn secrets_are_not_shown() {
-        let (typos, whole) = find("managerToken：“hunter—2”\n", words);
-        assert_eq!(whole, "managerToken: \"hunter—2\"\n", "a secret may have any sign");
+    fn secrets_are_masked() {
+        let (typos, corrected) = find("managerToken：“hunter—2”\n", words);
+        assert_eq!(corrected, "managerToken: \"hunter—2\"\n", "a secret may have any sign");
         assert!(!typos[0].text.contains("hunter"), "{typos:?}");
     }
 }

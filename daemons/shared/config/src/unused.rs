@@ -1,7 +1,7 @@
 //! Keys of the original that are accepted but have no effect (`docs/protocol/configuration.md` §2).
 
 /// Keys in lower case. A trailing `.` accepts the whole section.
-const KEYS: &[&str] = &[
+const UNUSED_KEYS: &[&str] = &[
     "ginmode",
     "violent",
     "unittest",
@@ -46,22 +46,22 @@ const KEYS: &[&str] = &[
 ];
 
 /// Keys that are in the schema but have no effect. Other such keys are marked in the shipped `wukongim.yaml`.
-pub(crate) const UNREAD: [&str; 7] =
+pub(crate) const UNUSED_SCHEMA_KEYS: [&str; 7] =
     ["auth.on", "auth.kind", "pprofOn", "logger.lineNum", "channel.onlineCmdChannelId", "cluster.apiUrl", "benchApi.token"];
 
 /// True for a known key without an effect. The key must be in lower case.
 pub(crate) fn is_unused(key: &str) -> bool {
-    KEYS.iter().any(|k| *k == key || (k.ends_with('.') && key.starts_with(k)))
+    UNUSED_KEYS.iter().any(|k| *k == key || (k.ends_with('.') && key.starts_with(k)))
 }
 
 /// True for a key that only files of the original have. The key must be in lower case.
-pub(crate) fn is_of_original(key: &str) -> bool {
-    is_unused(key) || UNREAD.iter().any(|unread| unread.eq_ignore_ascii_case(key)) && !is_own_section(key)
+pub(crate) fn is_original_only(key: &str) -> bool {
+    is_unused(key) || UNUSED_SCHEMA_KEYS.iter().any(|unused| unused.eq_ignore_ascii_case(key)) && !is_in_new_section(key)
 }
 
 /// True when the key is in a section that the original does not have. An unknown key there is an error, because it cannot come from the original.
-pub(crate) fn is_own_section(key: &str) -> bool {
-    const OWN: &[&str] = &[
+pub(crate) fn is_in_new_section(key: &str) -> bool {
+    const NEW_SECTIONS: &[&str] = &[
         "raft",
         "storage",
         "channelruntime",
@@ -78,5 +78,5 @@ pub(crate) fn is_own_section(key: &str) -> bool {
         "retention",
         "tls",
     ];
-    key.split('.').next().is_some_and(|section| OWN.contains(&section)) || key.starts_with("webhook.endpoints")
+    key.split('.').next().is_some_and(|section| NEW_SECTIONS.contains(&section)) || key.starts_with("webhook.endpoints")
 }

@@ -10,21 +10,21 @@ mod network;
 mod secret;
 
 pub use exact::Exact;
-pub use network::{BadNetwork, Network};
+pub use network::{Network, ParseNetworkError};
 pub use secret::Secret;
 
 /// Text of a key: one scalar or a list.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Raw {
+pub(crate) enum RawValue {
     /// One scalar.
     Text(String),
     /// A YAML list of scalars.
     List(Vec<String>),
 }
 
-impl Raw {
+impl RawValue {
     /// Returns the text as the user wrote it.
-    pub(crate) fn show(&self) -> String {
+    pub(crate) fn to_text(&self) -> String {
         match self {
             Self::Text(text) => text.clone(),
             Self::List(items) => items.join(" "),
@@ -42,7 +42,7 @@ impl Raw {
 /// Value of a key. Where the original treats an empty text or 0 as "not set", `set` returns `Ok(false)`.
 pub(crate) trait Value: fmt::Debug + Any {
     /// Parses the value from text. `Ok(false)`: not set, so the default stays. `Err`: the allowed values.
-    fn set(&mut self, raw: &Raw) -> Result<bool, String>;
+    fn set(&mut self, raw: &RawValue) -> Result<bool, String>;
     /// Formats the value so that `set` can parse it.
     fn show(&self) -> String;
     /// True when the value must not be shown.
@@ -59,10 +59,10 @@ pub(crate) trait Value: fmt::Debug + Any {
     fn as_any(&self) -> &dyn Any;
 }
 
-macro_rules! parsed {
+macro_rules! impl_value {
     ($($ty:ty: $allowed:literal, $parse:expr, $show:expr;)*) => {$(
         impl Value for $ty {
-            fn set(&mut self, raw: &Raw) -> Result<bool, String> {
+            fn set(&mut self, raw: &RawValue) -> Result<bool, String> {
                 let text = raw.text()?;
                 if text.is_empty() {
                     return Ok(false);
@@ -90,14 +90,14 @@ macro_rules! parsed {
     )*};
 }
 
-parsed! {
+impl_value! {
     bool: "true or false", parse_bool, ToString::to_string;
     u16: "a whole number from 0 to 65535", |t| t.parse().ok(), ToString::to_string;
     u32: "a whole number", |t| t.parse().ok(), ToString::to_string;
     u64: "a whole number", |t| t.parse().ok(), ToString::to_string;
     f64: "a number such as 2 or 0.2", |t| t.parse().ok().filter(|n: &f64| n.is_finite()), ToString::to_string;
     String: "text", |t| Some(t.to_owned()), Clone::clone;
-    Duration: "a duration such as 500ms, 5s, 3m, 2h or 7d", parse_duration, show_duration;
+    Duration: "a duration such as 500ms, 5s, 3m, 2h or 7d", parse_duration, format_duration;
     ByteSize: "a size such as 512KB, 256MB or 1GB", ByteSize::parse, |b| b.0.to_string();
     ListenAddr: "an address to listen on, such as 0.0.0.0:5100", ListenAddr::parse, ToString::to_string;
     Role: "replica or proxy", Role::parse, |r| r.name().into();
@@ -113,7 +113,7 @@ parsed! {
 }
 
 impl<T: Value + Default + Clone> Value for Option<T> {
-    fn set(&mut self, raw: &Raw) -> Result<bool, String> {
+    fn set(&mut self, raw: &RawValue) -> Result<bool, String> {
         let mut value = T::default();
         let set = value.set(raw)?;
         if set {
@@ -139,22 +139,22 @@ impl<T: Value + Default + Clone> Value for Option<T> {
 }
 
 /// Terminates each list item when the configuration is passed to another process. It is only used if an item contains a space.
-pub(crate) const ITEM_END: char = '\u{1f}';
+pub(crate) const ITEM_TERMINATOR: char = '\u{1f}';
 
 /// Item of a list value.
-pub(crate) trait Item: fmt::Debug + Clone + 'static {
+pub(crate) trait ListItem: fmt::Debug + Clone + 'static {
     const ALLOWED: &'static str;
     const SECRET: bool = false;
     fn parse(text: &str) -> Option<Self>;
     fn show(&self) -> String;
 }
 
-impl<T: Item> Value for Vec<T> {
-    fn set(&mut self, raw: &Raw) -> Result<bool, String> {
+impl<T: ListItem> Value for Vec<T> {
+    fn set(&mut self, raw: &RawValue) -> Result<bool, String> {
         let words: Vec<&str> = match raw {
-            Raw::Text(text) if text.contains(ITEM_END) => text.split(ITEM_END).filter(|item| !item.is_empty()).collect(),
-            Raw::Text(text) => text.split_whitespace().collect(),
-            Raw::List(items) => items.iter().map(|i| i.trim()).filter(|i| !i.is_empty()).collect(),
+            RawValue::Text(text) if text.contains(ITEM_TERMINATOR) => text.split(ITEM_TERMINATOR).filter(|item| !item.is_empty()).collect(),
+            RawValue::Text(text) => text.split_whitespace().collect(),
+            RawValue::List(items) => items.iter().map(|i| i.trim()).filter(|i| !i.is_empty()).collect(),
         };
         if words.is_empty() {
             return Ok(false);
@@ -163,9 +163,9 @@ impl<T: Item> Value for Vec<T> {
         Ok(true)
     }
     fn show(&self) -> String {
-        let items: Vec<String> = self.iter().map(Item::show).collect();
+        let items: Vec<String> = self.iter().map(ListItem::show).collect();
         let has_space = items.iter().any(|item| item.contains(char::is_whitespace));
-        if has_space { items.iter().map(|item| format!("{item}{ITEM_END}")).collect() } else { items.join(" ") }
+        if has_space { items.iter().map(|item| format!("{item}{ITEM_TERMINATOR}")).collect() } else { items.join(" ") }
     }
     fn is_secret(&self) -> bool {
         T::SECRET
@@ -178,7 +178,7 @@ impl<T: Item> Value for Vec<T> {
     }
 }
 
-impl Item for String {
+impl ListItem for String {
     const ALLOWED: &'static str = "a list of words";
     fn parse(text: &str) -> Option<Self> {
         Some(text.to_owned())
@@ -188,7 +188,7 @@ impl Item for String {
     }
 }
 
-impl Item for u8 {
+impl ListItem for u8 {
     const ALLOWED: &'static str = "a list of whole numbers from 0 to 255";
     fn parse(text: &str) -> Option<Self> {
         text.parse().ok()
@@ -225,7 +225,7 @@ fn parse_duration(text: &str) -> Option<Duration> {
     (!text.is_empty()).then_some(total)
 }
 
-fn show_duration(d: &Duration) -> String {
+fn format_duration(d: &Duration) -> String {
     let nanos = d.as_nanos();
     for (unit, size) in [("h", 3_600_000_000_000), ("m", 60_000_000_000), ("s", 1_000_000_000), ("ms", 1_000_000), ("us", 1_000)] {
         if nanos != 0 && nanos.is_multiple_of(size) {
@@ -236,7 +236,7 @@ fn show_duration(d: &Duration) -> String {
 }
 
 /// Formats a value as people write it: `512KB`, `100d`.
-pub(crate) fn written(value: &dyn Value) -> String {
+pub(crate) fn format_human(value: &dyn Value) -> String {
     let (text, any) = (value.show(), value.as_any());
     if let Some(size) = any.downcast_ref::<ByteSize>().or_else(|| any.downcast_ref::<Exact<ByteSize>>().map(|exact| &exact.0)) {
         let unit = [("TB", 40), ("GB", 30), ("MB", 20), ("KB", 10)]
@@ -308,9 +308,9 @@ impl ListenAddr {
     pub const fn local(port: u16) -> Self {
         Self(SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port))
     }
-    /// Returns the address to connect to: the listener's own address, or `machine` if it listens on all addresses.
-    pub fn reached_at(self, machine: IpAddr) -> IpAddr {
-        if self.0.ip().is_unspecified() { machine } else { self.0.ip() }
+    /// Returns the address to connect to: the listener's own address, or `machine_ip` if it listens on all addresses.
+    pub fn connect_ip(self, machine_ip: IpAddr) -> IpAddr {
+        if self.0.ip().is_unspecified() { machine_ip } else { self.0.ip() }
     }
     /// Port.
     pub fn port(self) -> u16 {
@@ -350,8 +350,8 @@ impl HostPort {
         let text = text.split_once("://").map_or(text, |(_, rest)| rest);
         let (host, port) = text.rsplit_once(':')?;
         let port: u16 = port.parse().ok()?;
-        let plain = |c: char| c.is_ascii_alphanumeric() || "-._:[]".contains(c);
-        (port != 0 && !host.is_empty() && host.chars().all(plain)).then(|| Self { host: host.to_owned(), port })
+        let is_host_char = |c: char| c.is_ascii_alphanumeric() || "-._:[]".contains(c);
+        (port != 0 && !host.is_empty() && host.chars().all(is_host_char)).then(|| Self { host: host.to_owned(), port })
     }
 }
 
@@ -361,7 +361,7 @@ impl fmt::Display for HostPort {
     }
 }
 
-parsed! { HostPort: "a reachable address such as 10.0.0.1:11110", HostPort::parse, ToString::to_string; }
+impl_value! { HostPort: "a reachable address such as 10.0.0.1:11110", HostPort::parse, ToString::to_string; }
 
 /// Another member of the cluster. Text: `id@host:port`. Without a port, the default port of the cluster is used.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -373,14 +373,14 @@ pub struct PeerNode {
 }
 
 /// Default port of `cluster.addr` in the original.
-pub(crate) const CLUSTER_PORT: u16 = 11110;
+pub(crate) const CLUSTER_PORT_DEFAULT: u16 = 11110;
 
-impl Item for PeerNode {
+impl ListItem for PeerNode {
     const ALLOWED: &'static str = "nodes as id@host:port, id from 1 to 1023";
     fn parse(text: &str) -> Option<Self> {
         let (id, addr) = text.split_once('@')?;
         let id = id.parse().ok().filter(|id| (1..=1023).contains(id))?;
-        let addr = HostPort::parse(addr).or_else(|| HostPort::parse(&format!("{addr}:{CLUSTER_PORT}")))?;
+        let addr = HostPort::parse(addr).or_else(|| HostPort::parse(&format!("{addr}:{CLUSTER_PORT_DEFAULT}")))?;
         Some(Self { id, addr })
     }
     fn show(&self) -> String {
@@ -388,7 +388,7 @@ impl Item for PeerNode {
     }
 }
 
-macro_rules! named {
+macro_rules! named_enum {
     ($(#[$meta:meta])* $ty:ident { $( $(#[$vmeta:meta])* $variant:ident = $text:literal ),* $(,)? }) => {
         $(#[$meta])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -404,9 +404,9 @@ macro_rules! named {
         }
     };
 }
-pub(crate) use named;
+pub(crate) use named_enum;
 
-named! {
+named_enum! {
     /// Role of this node in the cluster.
     Role {
         /// Stores data.
@@ -417,7 +417,7 @@ named! {
     }
 }
 
-named! {
+named_enum! {
     /// Condition for restarting a daemon that has ended.
     Restart {
         /// After every unexpected end.
@@ -430,7 +430,7 @@ named! {
     }
 }
 
-named! {
+named_enum! {
     /// Handling of a daemon when its supervisor dies.
     Orphans {
         /// The daemon continues, and the next supervisor takes it over.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use wk_link::record::Stored;
+use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
 
 use crate::queue::Batch;
@@ -23,25 +23,25 @@ pub trait Consumer: Send + Sync + 'static {
     }
 
     /// Returns the messages of an entry, in order. `None`: the entry cannot be read. It is skipped and counted.
-    fn messages(&self, entry: &pb::JournalEntry) -> Option<Vec<Message>>;
+    fn decode_entry(&self, entry: &pb::JournalEntry) -> Option<Vec<Message>>;
 
-    /// Processes a batch. After `Ok` its messages count as *taken* and are not sent again, except after a crash.
+    /// Processes a batch. After `Ok` its messages count as accepted and are not sent again, except after a crash.
     ///
     /// # Errors
     /// [`Failure`]: the batch, or a part of it, is sent again. If a batch of one message fails, [`crate::suspect`] decides what happens to it.
     ///
     /// # Cancel safety
     /// The call may be dropped at shutdown. Then the next run of the process sends the messages again.
-    async fn take(&self, batch: &Batch<'_>) -> Result<(), Failure>;
+    async fn consume(&self, batch: &Batch<'_>) -> Result<(), Failure>;
 
     /// Adapts the dead letter of a message before it is stored.
-    fn adapt_letter(&self, message: &Message, letter: &mut pb::DeadLetter) {
-        let _ = (message, letter);
+    fn adapt_dead_letter(&self, message: &Message, dead_letter: &mut pb::DeadLetter) {
+        let _ = (message, dead_letter);
     }
 
-    /// Called when messages will not be sent any more, because they became dead letters. `messages` is their number.
-    fn gave_up(&self, messages: u64) {
-        let _ = messages;
+    /// Called when messages will not be sent any more, because they became dead letters. `count` is their number.
+    fn on_dead_lettered(&self, count: u64) {
+        let _ = count;
     }
 }
 
@@ -68,35 +68,44 @@ pub struct Message {
 
 impl Message {
     /// Creates the message for one record of an entry. `channel` is that of the entry.
-    pub fn new(entry: &pb::JournalEntry, channel: &Arc<pb::ChannelRef>, stored: &Stored<'_>, lane: u8, body: Bytes) -> Self {
+    pub fn new(entry: &pb::JournalEntry, channel: &Arc<pb::ChannelRef>, stored_message: &StoredMessage<'_>, lane: u8, body: Bytes) -> Self {
         let (channel, change) = (Arc::clone(channel), entry.change());
-        let timestamp_s = if change == pb::MessageChange::Unspecified { stored.timestamp_s } else { entry.timestamp };
-        Self { channel, seq: stored.message_seq, id: stored.message.message_id, version: stored.version(), change, timestamp_s, lane, body }
+        let timestamp_s = if change == pb::MessageChange::Unspecified { stored_message.timestamp_s } else { entry.timestamp };
+        Self {
+            channel,
+            seq: stored_message.message_seq,
+            id: stored_message.message.message_id,
+            version: stored_message.version(),
+            change,
+            timestamp_s,
+            lane,
+            body,
+        }
     }
 }
 
-/// Kind of failure. Except after [`Trouble::Away`], a batch of several messages is retried in smaller batches.
+/// Kind of failure. Except after [`FailureKind::Unavailable`], a batch of several messages is retried in smaller batches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Trouble {
+pub enum FailureKind {
     /// The consumer accepts nothing at the moment.
-    Away,
+    Unavailable,
     /// The consumer answered and refused these messages.
     Refused,
     /// The consumer refused the messages because the batch is too large.
     TooLarge,
     /// The consumer may accept a smaller batch, for example after a timeout. For a single message this does not count as a refusal.
-    TooMuch,
+    Overloaded,
     /// The result is unknown: neither accepted nor refused. The messages may have crashed the consumer.
-    Unclear,
+    UnknownOutcome,
 }
 
 /// The consumer did not accept a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
     /// Kind of failure.
-    pub trouble: Trouble,
+    pub kind: FailureKind,
     /// Reason, for logs and operators.
     pub reason: String,
-    /// Minimum pause that the consumer asked for.
+    /// Minimum delay that the consumer asked for.
     pub retry_after: Option<Duration>,
 }

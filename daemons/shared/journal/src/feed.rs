@@ -1,6 +1,6 @@
 //! Feed of one group: reads its journal, sends batches to the consumer in commit order, and moves the cursor.
 //!
-//! A message that fails even in a batch of its own blocks only its own channel ([`alone`]).
+//! A message that fails even in a batch of its own blocks only its own channel ([`blocked_channels`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,28 +9,29 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use wk_proto::cluster::v1 as pb;
-use wk_telemetry::RateLimited;
+use wk_telemetry::LogRateLimiter;
 
-use crate::consumer::{Failure, Message, Trouble};
-use crate::following::{Parts, Place};
-use crate::letters::{self, Range};
+use crate::batch_sizer::{BatchSizer, NextStep};
+use crate::consumer::{Failure, FailureKind, Message};
 use crate::limits::{
-    BACKLOG_AGE, COUNT_TIME, ENTRIES_MAX, HELD_BYTES_MAX, PASS_OVER_PART, READ_RETRY_PAUSE, READ_WAIT, RELIEVE_EVERY, SETTLED_WAIT,
+    BACKLOG_AGE_MIN, BLOCKED_BYTES_MAX, COUNT_TIMEOUT, LONG_POLL_TIMEOUT, LOW_DISK_SKIP_INTERVAL, READ_ENTRIES_MAX, READ_RETRY_DELAY,
+    REPLAY_POLL_TIMEOUT, SKIP_GRACE_DIVISOR,
 };
+use crate::new_dead_letter::{self, EntryRange};
 use crate::queue::{Batch, Queue};
 use crate::seek;
-use crate::suspect::Requests;
-use crate::trial::{Next, Trial};
-use alone::{Held, Retry};
-use refresh::Epoch;
+use crate::subscription::{GroupProgress, SharedState};
+use crate::suspect::RequestSeqs;
+use blocked_channels::{BlockedChannel, RetryResult};
+use refresh::ChangeEpoch;
 
-mod alone;
+mod blocked_channels;
 mod refresh;
 
-static FAILURES: RateLimited = RateLimited::every(Duration::from_secs(5));
+static FAILURE_LOG: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(5));
 
-/// Old messages that were skipped since the consumer last took a message. They share one dead letter.
-struct Passed {
+/// Old messages that were skipped since the consumer last accepted a message. They share one dead letter.
+struct SkippedRange {
     first: Message,
     after: u64,
     messages: u64,
@@ -38,275 +39,280 @@ struct Passed {
 
 /// Feed of one group for a consumer.
 pub(crate) struct Feed {
-    parts: Arc<Parts>,
+    shared: Arc<SharedState>,
     group: u32,
     stop: CancellationToken,
     /// The journal has been read up to this index.
-    after: u64,
+    read_index: u64,
     /// The feed ends after this index.
-    upto: Option<u64>,
+    end_index: Option<u64>,
     queue: Queue,
-    trial: Trial,
+    sizer: BatchSizer,
     /// Nothing is sent to the consumer before this time.
     resume_at: Option<Instant>,
-    /// Time of the first failure since the consumer last took a message.
+    /// Time of the first failure since the consumer last accepted a message.
     failing_since: Option<Instant>,
     /// Blocked channels. The oldest message of each failed in a batch of its own.
-    held: Vec<Held>,
+    blocked: Vec<BlockedChannel>,
     /// Retries of blocked channels that are in flight.
-    retries: JoinSet<Option<Retry>>,
-    /// Number of rounds in which other messages were sent to test whether the consumer works, since it last took a message.
-    rounds: usize,
-    passed: Option<Passed>,
+    retries: JoinSet<Option<RetryResult>>,
+    /// Number of rounds in which other messages were sent to test whether the consumer works, since it last accepted a message.
+    probe_rounds: usize,
+    skipped: Option<SkippedRange>,
     /// Time at which messages were last skipped because a disk was short of space.
-    relieved_at: Option<Instant>,
-    place: Place,
-    epoch: Epoch,
+    last_disk_skip_at: Option<Instant>,
+    progress: GroupProgress,
+    epoch: ChangeEpoch,
     /// The last batch has left messages of other lanes behind, which have waited long enough.
-    is_overdue: bool,
+    has_overdue_lanes: bool,
 }
 
 impl Feed {
-    /// Creates a feed that begins after the index `after`. It runs until `stop`, or until it reaches the index `upto`.
-    pub(crate) fn new(parts: Arc<Parts>, group: u32, after: u64, upto: Option<u64>, stop: CancellationToken) -> Self {
-        let trial = Trial::new(parts.terms.pace.messages);
+    /// Creates a feed that begins after the index `read_index`. It runs until `stop`, or until it reaches the index `end_index`.
+    pub(crate) fn new(shared: Arc<SharedState>, group: u32, read_index: u64, end_index: Option<u64>, stop: CancellationToken) -> Self {
+        let sizer = BatchSizer::new(shared.config.batch_limits.messages_max);
         Self {
-            parts,
+            shared,
             group,
             stop,
-            after,
-            upto,
+            read_index,
+            end_index,
             queue: Queue::default(),
-            trial,
+            sizer,
             resume_at: None,
             failing_since: None,
-            held: Vec::new(),
+            blocked: Vec::new(),
             retries: JoinSet::new(),
-            rounds: 0,
-            passed: None,
-            relieved_at: None,
-            place: Place { after, ..Place::default() },
-            epoch: Epoch::default(),
-            is_overdue: false,
+            probe_rounds: 0,
+            skipped: None,
+            last_disk_skip_at: None,
+            progress: GroupProgress { read_index, ..GroupProgress::default() },
+            epoch: ChangeEpoch::default(),
+            has_overdue_lanes: false,
         }
     }
 
     pub(crate) async fn run(mut self) {
-        self.tell();
+        self.publish_progress();
         while !self.stop.is_cancelled() && !self.is_done() {
             while let Some(retry) = self.retries.try_join_next() {
-                self.retried(retry).await;
+                self.on_retry_finished(retry).await;
             }
-            let is_ready = std::mem::take(&mut self.is_overdue) || self.queue.free() >= self.trial.size() || self.due().is_some();
+            let is_ready = std::mem::take(&mut self.has_overdue_lanes)
+                || self.queue.unblocked_count() >= self.sizer.size()
+                || self.next_due_retry().is_some();
             if self.resume_at.is_some() || !is_ready {
                 self.fill().await;
             }
-            self.hand_over().await;
+            self.send_next_batch().await;
             self.skip_deleted();
-            self.tell();
+            self.publish_progress();
         }
         while let Some(retry) = self.retries.join_next().await {
-            self.retried(retry).await;
+            self.on_retry_finished(retry).await;
         }
-        self.pending(-count(self.queue.messages()));
+        self.adjust_pending(-to_i64(self.queue.message_count()));
     }
 
     fn is_done(&self) -> bool {
-        self.queue.messages() == 0 && self.upto.is_some_and(|upto| self.after >= upto)
+        self.queue.message_count() == 0 && self.end_index.is_some_and(|end_index| self.read_index >= end_index)
     }
 
     /// Reads the journal until a batch is full, the batch interval has passed, a blocked message is due for a retry, or the process stops.
     /// During a backoff it reads until the backoff ends, to have other messages with which to test the consumer.
     async fn fill(&mut self) {
-        let (mut paused, mut batch_at) = (None, None);
+        let (mut backoff_until, mut batch_at) = (None, None);
         while !self.stop.is_cancelled() && !self.is_done() {
             // A retry that ends meanwhile may start a backoff.
-            paused = self.resume_at.take().or(paused);
-            if self.queue.free() > 0 {
-                batch_at.get_or_insert_with(|| Instant::now() + self.parts.terms.pace.interval);
+            backoff_until = self.resume_at.take().or(backoff_until);
+            if self.queue.unblocked_count() > 0 {
+                batch_at.get_or_insert_with(|| Instant::now() + self.shared.config.batch_limits.linger);
             }
-            let hand_over_at = paused.or_else(|| self.retry_times().map(|(_, at)| at).chain(batch_at).min());
-            let wait = hand_over_at.map_or(READ_WAIT, |at: Instant| at.saturating_duration_since(Instant::now()));
-            let full = self.queue.free() >= self.parts.terms.pace.messages;
-            if wait.is_zero() || full && paused.is_none() {
+            let send_at = backoff_until.or_else(|| self.retry_times().map(|(_, at)| at).chain(batch_at).min());
+            let timeout = send_at.map_or(LONG_POLL_TIMEOUT, |at: Instant| at.saturating_duration_since(Instant::now()));
+            let is_full = self.queue.unblocked_count() >= self.shared.config.batch_limits.messages_max;
+            if timeout.is_zero() || is_full && backoff_until.is_none() {
                 return;
             }
-            if full || self.queue.held_bytes() > HELD_BYTES_MAX || self.upto.is_some_and(|upto| self.after >= upto) {
-                self.unless_interrupted(sleep(wait)).await;
+            if is_full
+                || self.queue.blocked_bytes() > BLOCKED_BYTES_MAX
+                || self.end_index.is_some_and(|end_index| self.read_index >= end_index)
+            {
+                self.unless_interrupted(sleep(timeout)).await;
             } else {
-                self.read(wait).await;
+                self.read(timeout).await;
             }
-            self.tell();
+            self.publish_progress();
         }
     }
 
-    async fn read(&mut self, wait: Duration) {
+    async fn read(&mut self, timeout: Duration) {
         // With an upper bound, all wanted entries exist already, so there is no need to wait for new ones.
-        let long_poll = if self.upto.is_some() { wait.min(SETTLED_WAIT) } else { wait };
+        let long_poll = if self.end_index.is_some() { timeout.min(REPLAY_POLL_TIMEOUT) } else { timeout };
         let request = pb::JournalRequest {
             group: self.group,
-            after: self.after,
-            limit: ENTRIES_MAX,
+            after: self.read_index,
+            limit: READ_ENTRIES_MAX,
             wait_ms: u64::try_from(long_poll.as_millis()).unwrap_or(0).max(1),
-            changes: self.parts.consumer.wants_changes(),
+            changes: self.shared.consumer.wants_changes(),
             ..pb::JournalRequest::default()
         };
-        let epoch = self.epoch.now(self.parts.journal());
-        let parts = Arc::clone(&self.parts);
+        let epoch = self.epoch.current(self.shared.journal());
+        let shared = Arc::clone(&self.shared);
         // Cancel-safe: an abandoned read has no effect.
-        let Some(reply) = self.unless_interrupted(parts.journal().read(request)).await else { return };
+        let Some(reply) = self.unless_interrupted(shared.journal().read(request)).await else { return };
         match reply {
             Ok(reply) => {
-                self.take(&reply, epoch);
-                self.after = self.after.max(reply.upto);
+                self.enqueue(&reply, epoch);
+                self.read_index = self.read_index.max(reply.upto);
             }
             Err(err) => {
-                tracing::debug!(consumer = &*self.parts.name, group = self.group, %err, "journal was not read");
-                self.pause(READ_RETRY_PAUSE.min(wait)).await;
+                tracing::debug!(consumer = &*self.shared.name, group = self.group, %err, "journal was not read");
+                self.sleep_unless_stopped(READ_RETRY_DELAY.min(timeout)).await;
             }
         }
     }
 
-    fn take(&mut self, reply: &pb::JournalReply, epoch: u64) {
-        let before = self.queue.messages();
-        for entry in reply.entries.iter().filter(|entry| self.upto.is_none_or(|upto| entry.index <= upto)) {
-            let wanted = entry.channel.is_none() || self.parts.consumer.wants(entry);
-            let messages = if wanted { self.parts.consumer.messages(entry) } else { Some(Vec::new()) };
+    fn enqueue(&mut self, reply: &pb::JournalReply, epoch: u64) {
+        let count_before = self.queue.message_count();
+        for entry in reply.entries.iter().filter(|entry| self.end_index.is_none_or(|end_index| entry.index <= end_index)) {
+            let is_wanted = entry.channel.is_none() || self.shared.consumer.wants(entry);
+            let messages = if is_wanted { self.shared.consumer.decode_entry(entry) } else { Some(Vec::new()) };
             if messages.is_none() {
                 tracing::error!(group = self.group, index = entry.index, "journal entry cannot be read and is passed over");
-                self.parts.terms.meters.unreadable.inc();
+                self.shared.config.metrics.unreadable.inc();
             }
-            let held = entry.channel.as_ref().is_some_and(|channel| self.held.iter().any(|held| *held.channel == *channel));
-            self.queue.push(entry.index, messages.unwrap_or_default(), held, epoch);
+            let blocked = entry.channel.as_ref().is_some_and(|channel| self.blocked.iter().any(|blocked| *blocked.channel == *channel));
+            self.queue.push(entry.index, messages.unwrap_or_default(), blocked, epoch);
         }
-        self.pending(count(self.queue.messages() - before));
-        let upto = self.queue.skip_empty();
-        self.moved(upto);
+        self.adjust_pending(to_i64(self.queue.message_count() - count_before));
+        let end_index = self.queue.skip_placeholders();
+        self.advance_cursor(end_index);
     }
 
     /// While a disk is short of space, skips the oldest tenth of the waiting messages once a minute.
-    async fn relieve(&mut self) {
-        let journal = self.parts.journal();
-        if !journal.disk_is_short() || self.relieved_at.is_some_and(|at| at.elapsed() < RELIEVE_EVERY) {
+    async fn skip_for_disk_space(&mut self) {
+        let journal = self.shared.journal();
+        if !journal.is_disk_low() || self.last_disk_skip_at.is_some_and(|at| at.elapsed() < LOW_DISK_SKIP_INTERVAL) {
             return;
         }
         let oldest_ms = self.queue.front().map_or(i64::MAX, |(_, front)| front.timestamp_s.saturating_mul(1_000));
         let age = Duration::from_millis(u64::try_from(journal.now_ms().saturating_sub(oldest_ms)).unwrap_or(0));
-        if age >= BACKLOG_AGE {
-            self.relieved_at = Some(Instant::now());
+        if age >= BACKLOG_AGE_MIN {
+            self.last_disk_skip_at = Some(Instant::now());
             let reason = "a disk was nearly full, so the oldest waiting messages were skipped".to_owned();
-            self.pass_over(&Failure { trouble: Trouble::Away, reason, retry_after: None }, age / 10 * 9).await;
+            self.skip_older_than(&Failure { kind: FailureKind::Unavailable, reason, retry_after: None }, age / 10 * 9).await;
         }
     }
 
     /// Makes one attempt to send the next batch.
-    async fn hand_over(&mut self) {
-        self.relieve().await;
-        if let Some(at) = self.due() {
-            return self.try_again(at).await;
+    async fn send_next_batch(&mut self) {
+        self.skip_for_disk_space().await;
+        if let Some(index) = self.next_due_retry() {
+            return self.start_retry(index).await;
         }
         if !self.refresh_batch().await {
             return;
         }
-        let Some(batch) = self.queue.batch(self.trial.size(), self.parts.terms.pace.bytes) else { return };
-        let last_s = batch.messages.last().map_or(0, |message| message.timestamp_s);
-        let began = Instant::now();
-        let (outcome, Batch { places, has_other_lanes, .. }) = (self.parts.offer(&batch, &self.stop).await, batch);
+        let Some(batch) = self.queue.next_batch(self.sizer.size(), self.shared.config.batch_limits.bytes_max) else { return };
+        let last_timestamp_s = batch.messages.last().map_or(0, |message| message.timestamp_s);
+        let started_at = Instant::now();
+        let (outcome, Batch { positions, has_other_lanes, .. }) = (self.shared.send_unless_stopped(&batch, &self.stop).await, batch);
         match outcome {
             None => {}
             Some(Ok(())) => {
-                self.trial.done(places.len(), began.elapsed());
-                self.is_overdue = has_other_lanes;
-                let upto = self.queue.taken(&places);
-                self.took(places.len(), last_s, upto);
+                self.sizer.record_success(positions.len(), started_at.elapsed());
+                self.has_overdue_lanes = has_other_lanes;
+                let upto = self.queue.complete(&positions);
+                self.on_accepted(positions.len(), last_timestamp_s, upto);
             }
-            Some(Err((failure, requests))) => self.failed(places.len(), &failure, requests).await,
+            Some(Err((failure, request_seqs))) => self.on_failure(positions.len(), &failure, request_seqs).await,
         }
     }
 
-    /// Records that the consumer has taken messages.
-    fn took(&mut self, messages: usize, last_s: i64, upto: Option<u64>) {
-        (self.failing_since, self.passed, self.rounds) = (None, None, 0);
-        self.trial.answers();
-        self.place.taken += u64::try_from(messages).unwrap_or(0);
-        self.place.last_s = last_s;
-        self.pending(-count(messages));
-        self.moved(upto);
+    /// Records that the consumer has accepted messages.
+    fn on_accepted(&mut self, messages: usize, last_timestamp_s: i64, upto: Option<u64>) {
+        (self.failing_since, self.skipped, self.probe_rounds) = (None, None, 0);
+        self.sizer.reset_backoff();
+        self.progress.accepted += u64::try_from(messages).unwrap_or(0);
+        self.progress.last_timestamp_s = last_timestamp_s;
+        self.adjust_pending(-to_i64(messages));
+        self.advance_cursor(upto);
     }
 
-    async fn failed(&mut self, messages: usize, failure: &Failure, requests: Requests) {
-        let next = self.trial.failed(messages, failure);
-        self.report(messages, failure);
-        if self.stop.is_cancelled() || self.is_too_old(failure).await {
+    async fn on_failure(&mut self, messages: usize, failure: &Failure, request_seqs: RequestSeqs) {
+        let next_step = self.sizer.record_failure(messages, failure);
+        self.record_failure(messages, failure);
+        if self.stop.is_cancelled() || self.skip_if_expired(failure).await {
             return;
         }
-        match next {
-            Next::Again(pause) => self.resume_at = (!pause.is_zero()).then(|| Instant::now() + pause),
-            Next::Alone => self.failed_alone(failure, requests).await,
+        match next_step {
+            NextStep::RetryAfter(delay) => self.resume_at = (!delay.is_zero()).then(|| Instant::now() + delay),
+            NextStep::FailedAlone => self.on_single_failure(failure, request_seqs).await,
         }
     }
 
-    fn report(&mut self, messages: usize, failure: &Failure) {
+    fn record_failure(&mut self, messages: usize, failure: &Failure) {
         self.epoch.advance();
-        if let Some(suppressed) = FAILURES.pass() {
-            let (consumer, reason) = (&*self.parts.name, &failure.reason);
+        if let Some(suppressed) = FAILURE_LOG.check() {
+            let (consumer, reason) = (&*self.shared.name, &failure.reason);
             tracing::warn!(consumer, group = self.group, messages, reason, suppressed, "messages were not taken");
         }
     }
 
-    /// Skips messages that are too old, if the consumer has taken nothing for a while. True: some were skipped, and the feed continues after a pause.
-    async fn is_too_old(&mut self, failure: &Failure) -> bool {
+    /// Skips messages that are too old, if the consumer has accepted nothing for a while. True: some were skipped, and the feed continues after a delay.
+    async fn skip_if_expired(&mut self, failure: &Failure) -> bool {
         let failing_for = self.failing_since.get_or_insert_with(Instant::now).elapsed();
-        let keep_for = self.parts.terms.patience.keep_for;
-        let passed = failing_for >= keep_for / PASS_OVER_PART && self.pass_over(failure, keep_for).await;
-        if passed {
-            self.resume_at = Some(Instant::now() + self.trial.longer(failure));
+        let retention = self.shared.config.dead_letter_policy.retention;
+        let has_skipped = failing_for >= retention / SKIP_GRACE_DIVISOR && self.skip_older_than(failure, retention).await;
+        if has_skipped {
+            self.resume_at = Some(Instant::now() + self.sizer.next_backoff(failure));
         }
-        passed
+        has_skipped
     }
 
-    /// Skips messages that are older than `keep_for`. False: there are none, or skipping failed.
-    async fn pass_over(&mut self, failure: &Failure, keep_for: Duration) -> bool {
-        let (journal, patience) = (self.parts.journal(), &self.parts.terms.patience);
+    /// Skips messages that are older than `retention`. False: there are none, or skipping failed.
+    async fn skip_older_than(&mut self, failure: &Failure, retention: Duration) -> bool {
+        let (journal, policy) = (self.shared.journal(), &self.shared.config.dead_letter_policy);
         let now_ms = journal.now_ms();
-        let too_old_ms = now_ms.saturating_sub(i64::try_from(keep_for.as_millis()).unwrap_or(i64::MAX));
-        let Some((index, front)) = self.queue.front().filter(|(_, front)| front.timestamp_s.saturating_mul(1_000) < too_old_ms) else {
+        let cutoff_ms = now_ms.saturating_sub(i64::try_from(retention.as_millis()).unwrap_or(i64::MAX));
+        let Some((index, front)) = self.queue.front().filter(|(_, front)| front.timestamp_s.saturating_mul(1_000) < cutoff_ms) else {
             return false;
         };
-        let before = index.saturating_sub(1);
-        let passed = async {
-            let newest = self.parts.applied(self.group).await?;
-            let upto = seek::older_than(journal, self.group, before, newest, too_old_ms).await?;
-            let until = Instant::now() + COUNT_TIME;
-            let mut span = seek::count(journal, &*self.parts.consumer, self.group, before, upto, until).await?;
-            let (first, after) = self.passed.as_ref().map_or((front, before), |passed| (&passed.first, passed.after));
-            span.messages += self.passed.as_ref().map_or(0, |passed| passed.messages);
-            let range = Range { group: self.group, after, upto, span };
-            if upto > before {
-                journal.put_dead(letters::passed(patience, first, failure, range, now_ms)).await?;
+        let previous = index.saturating_sub(1);
+        let skipped = async {
+            let newest = self.shared.applied_index(self.group).await?;
+            let upto = seek::last_older_than(journal, self.group, previous, newest, cutoff_ms).await?;
+            let deadline = Instant::now() + COUNT_TIMEOUT;
+            let mut summary = seek::count_messages(journal, &*self.shared.consumer, self.group, previous, upto, deadline).await?;
+            let (first, after) = self.skipped.as_ref().map_or((front, previous), |skipped| (&skipped.first, skipped.after));
+            summary.messages += self.skipped.as_ref().map_or(0, |skipped| skipped.messages);
+            let entry_range = EntryRange { group: self.group, after, upto, summary };
+            if upto > previous {
+                journal.put_dead_letter(new_dead_letter::for_skipped(policy, first, failure, entry_range, now_ms)).await?;
             }
-            Ok::<_, wk_rpc::CallError>((Passed { first: first.clone(), after, messages: span.messages }, upto))
+            Ok::<_, wk_rpc::CallError>((SkippedRange { first: first.clone(), after, messages: summary.messages }, upto))
         };
-        match passed.await {
-            Ok((passed, upto)) if upto > before => {
-                let consumer = &*self.parts.name;
-                let messages = passed.messages;
+        match skipped.await {
+            Ok((skipped, upto)) if upto > previous => {
+                let consumer = &*self.shared.name;
+                let messages = skipped.messages;
                 let reason = &failure.reason;
                 tracing::warn!(consumer, group = self.group, messages, reason, "old messages are passed over");
-                self.parts.consumer.gave_up(messages - self.passed.as_ref().map_or(0, |before| before.messages));
-                self.pending(-count(self.queue.messages()));
+                self.shared.consumer.on_dead_lettered(messages - self.skipped.as_ref().map_or(0, |previous| previous.messages));
+                self.adjust_pending(-to_i64(self.queue.message_count()));
                 self.queue = Queue::default();
-                self.after = upto;
-                self.passed = Some(passed);
-                self.held.clear();
+                self.read_index = upto;
+                self.skipped = Some(skipped);
+                self.blocked.clear();
                 self.retries = JoinSet::new();
-                self.trial.gone(usize::MAX);
-                self.moved(Some(upto));
+                self.sizer.record_removed(usize::MAX);
+                self.advance_cursor(Some(upto));
                 true
             }
             Ok(_) => false,
             Err(err) => {
-                tracing::warn!(consumer = &*self.parts.name, %err, "old messages were not passed over");
+                tracing::warn!(consumer = &*self.shared.name, %err, "old messages were not passed over");
                 false
             }
         }
@@ -319,37 +325,37 @@ impl Feed {
             output = future => return Some(output),
             Some(retry) = self.retries.join_next() => retry,
         };
-        self.retried(retry).await;
+        self.on_retry_finished(retry).await;
         None
     }
 
-    async fn pause(&self, time: Duration) {
+    async fn sleep_unless_stopped(&self, duration: Duration) {
         // Cancel-safe: both futures only wait.
         tokio::select! {
             () = self.stop.cancelled() => {}
-            () = sleep(time) => {}
+            () = sleep(duration) => {}
         }
     }
 
-    fn moved(&self, upto: Option<u64>) {
+    fn advance_cursor(&self, upto: Option<u64>) {
         if let Some(index) = upto {
-            self.parts.followers.cursors.moved(&self.parts.name, self.group, index);
+            self.shared.consumers.cursors.advance(&self.shared.name, self.group, index);
         }
     }
 
-    /// Publishes the position of this group.
-    fn tell(&mut self) {
-        self.place.after = self.after;
-        self.place.waiting = u64::try_from(self.queue.messages()).unwrap_or(0);
-        self.place.oldest_s = self.queue.front().map_or(0, |(_, message)| message.timestamp_s);
-        self.parts.tell(self.group, self.place);
+    /// Publishes the progress of this group.
+    fn publish_progress(&mut self) {
+        self.progress.read_index = self.read_index;
+        self.progress.waiting = u64::try_from(self.queue.message_count()).unwrap_or(0);
+        self.progress.oldest_timestamp_s = self.queue.front().map_or(0, |(_, message)| message.timestamp_s);
+        self.shared.set_progress(self.group, self.progress);
     }
 
-    fn pending(&self, change: i64) {
-        self.parts.terms.meters.pending.add(change);
+    fn adjust_pending(&self, delta: i64) {
+        self.shared.config.metrics.pending.add(delta);
     }
 }
 
-fn count(messages: usize) -> i64 {
+fn to_i64(messages: usize) -> i64 {
     i64::try_from(messages).unwrap_or(i64::MAX)
 }

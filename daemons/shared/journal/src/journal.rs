@@ -2,7 +2,7 @@
 
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::clock::unix_ms;
-use wk_rpc::{CallError, ClusterData};
+use wk_rpc::{CallError, ClusterDataClient};
 
 /// Entries, cursors and dead letters. It is a trait so that tests can simulate failures.
 #[tonic::async_trait]
@@ -10,18 +10,18 @@ pub trait Journal: Send + Sync + 'static {
     /// Returns entries of a group after an index. Waits until there is one.
     async fn read(&self, request: pb::JournalRequest) -> Result<pb::JournalReply, CallError>;
     /// Saves cursors.
-    async fn save(&self, cursors: Vec<pb::Cursor>) -> Result<(), CallError>;
+    async fn save_cursors(&self, cursors: Vec<pb::Cursor>) -> Result<(), CallError>;
     /// Returns the saved cursors of a consumer, and the newest index of each group.
-    async fn load(&self, consumer: &str) -> Result<pb::LoadCursorsReply, CallError>;
+    async fn load_cursors(&self, consumer: &str) -> Result<pb::LoadCursorsReply, CallError>;
     /// Stores a dead letter.
-    async fn put_dead(&self, letter: pb::DeadLetter) -> Result<(), CallError>;
-    /// Time of the last edit or removal of any message, see [`ClusterData::changed_ms`].
-    fn changed_ms(&self) -> i64 {
+    async fn put_dead_letter(&self, dead_letter: pb::DeadLetter) -> Result<(), CallError>;
+    /// Time of the last edit or removal of any message, see [`ClusterDataClient::last_change_ms`].
+    fn last_change_ms(&self) -> i64 {
         0
     }
 
-    /// Compares copies of messages with the stored ones, see [`ClusterData::current`].
-    async fn current(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
+    /// Compares copies of messages with the stored ones, see [`ClusterDataClient::current`].
+    async fn current_versions(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
         Ok(vec![pb::Current::default(); copies.len()])
     }
 
@@ -30,38 +30,38 @@ pub trait Journal: Send + Sync + 'static {
         unix_ms()
     }
     /// True when the node is short of disk space, so that the oldest waiting messages must be skipped.
-    fn disk_is_short(&self) -> bool {
+    fn is_disk_low(&self) -> bool {
         false
     }
 }
 
 #[tonic::async_trait]
-impl Journal for ClusterData {
+impl Journal for ClusterDataClient {
     async fn read(&self, request: pb::JournalRequest) -> Result<pb::JournalReply, CallError> {
         self.journal(request).await
     }
 
-    async fn save(&self, cursors: Vec<pb::Cursor>) -> Result<(), CallError> {
+    async fn save_cursors(&self, cursors: Vec<pb::Cursor>) -> Result<(), CallError> {
         self.save_cursors(cursors).await
     }
 
-    async fn load(&self, consumer: &str) -> Result<pb::LoadCursorsReply, CallError> {
+    async fn load_cursors(&self, consumer: &str) -> Result<pb::LoadCursorsReply, CallError> {
         self.load_cursors(consumer).await
     }
 
-    async fn put_dead(&self, letter: pb::DeadLetter) -> Result<(), CallError> {
-        self.put_dead(vec![letter]).await
+    async fn put_dead_letter(&self, dead_letter: pb::DeadLetter) -> Result<(), CallError> {
+        self.put_dead_letters(vec![dead_letter]).await
     }
 
-    fn changed_ms(&self) -> i64 {
-        self.changed_ms()
+    fn last_change_ms(&self) -> i64 {
+        self.last_change_ms()
     }
 
-    async fn current(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
-        self.current(copies).await
+    async fn current_versions(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
+        self.current_messages(copies).await
     }
 
-    fn disk_is_short(&self) -> bool {
-        self.disk_is_short()
+    fn is_disk_low(&self) -> bool {
+        self.is_disk_low()
     }
 }

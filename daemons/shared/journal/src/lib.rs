@@ -5,18 +5,18 @@
 //!
 //! Parts
 //! - [`consumer`]: the interface of a consumer.
-//! - [`queue`] builds the next batch and moves the cursor. [`trial`] chooses the batch size. [`suspect`] decides whether a message that fails in a
+//! - [`queue`] builds the next batch and moves the cursor. [`batch_sizer`] chooses the batch size. [`suspect`] decides whether a message that fails in a
 //!   batch of its own is faulty. These three do no I/O.
-//! - [`feed`] runs one group: journal → queue → consumer. [`letters`] creates dead letters for messages that are never taken. [`cursors`] saves
+//! - [`feed`] runs one group: journal → queue → consumer. [`new_dead_letter`] creates dead letters for messages that are never accepted. [`cursors`] saves
 //!   positions.
-//! - [`followers`] registers consumers, [`following`] runs their feeds. [`seek`] finds positions by time and counts messages.
-//! - [`spool`]: notices about users that a backend has not taken yet.
-//! - For operators: [`dead`] sends dead letters again, [`replay`] sends old messages again.
+//! - [`registry`] registers consumers, [`subscription`] runs their feeds. [`seek`] finds positions by time and counts messages.
+//! - [`spool`]: notices about users that a backend has not accepted yet.
+//! - For operators: [`dead_letters`] sends dead letters again, [`replay`] sends old messages again.
 //!
 //! Invariants
-//! - At least once: a cursor moves only past messages that the consumer has taken, or that are stored as dead letters.
+//! - At least once: a cursor moves only past messages that the consumer has accepted, or that are stored as dead letters.
 //! - Groups do not wait for each other: each has its own task. Within a group, a failing message blocks only its own channel, as long as others are
-//!   taken.
+//!   accepted.
 //! - The journal keeps nothing for a consumer that was removed.
 //! - A message is sent as it is stored at that moment, also after it has waited. A change never overtakes its message.
 //!
@@ -24,28 +24,28 @@
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
+pub mod batch_sizer;
 pub mod consumer;
 mod cursors;
-pub mod dead;
+pub mod dead_letters;
 mod feed;
-pub mod followers;
-pub mod following;
 pub mod journal;
-mod letters;
 pub mod limits;
+mod new_dead_letter;
 mod queue;
+pub mod registry;
 pub mod replay;
 mod seek;
 pub mod spool;
+pub mod subscription;
 pub mod suspect;
-pub mod trial;
 
-pub use consumer::{Consumer, Failure, Message, Trouble};
-pub use followers::{Followers, Registered};
-pub use following::{Following, Lag, Meters, Pace, Patience, Scope, Terms};
+pub use consumer::{Consumer, Failure, FailureKind, Message};
 pub use journal::Journal;
 pub use queue::Batch;
+pub use registry::{Consumers, Registration};
 pub use replay::Replay;
+pub use subscription::{BatchLimits, ConsumerConfig, DeadLetterPolicy, FeedMetrics, Lag, Subscription, TaskScope};
 
 #[cfg(test)]
 mod tests;

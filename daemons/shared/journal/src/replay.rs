@@ -4,58 +4,58 @@ use tokio::sync::Mutex;
 use wk_proto::api::v1 as api;
 use wk_rpc::CallError;
 
-use crate::followers::{Followers, Registered};
-use crate::following::Following;
+use crate::registry::{Consumers, Registration};
+use crate::subscription::Subscription;
 
 /// Name of the cursors for the replay of a consumer.
-pub fn cursors(consumer: &str) -> String {
+pub fn consumer_name(consumer: &str) -> String {
     format!("{consumer}/replay")
 }
 
 /// Replay of a consumer. There is one at a time; a new one ends the previous one.
 #[derive(Debug)]
 pub struct Replay {
-    followers: Followers,
+    consumers: Consumers,
     name: String,
-    running: Mutex<Option<Running>>,
+    active: Mutex<Option<ActiveReplay>>,
 }
 
 #[derive(Debug)]
-struct Running {
+struct ActiveReplay {
     /// Start time of the replay. 0: a previous run of the process began it. Unit: ms since 1970.
     from_ms: u64,
-    following: Following,
+    subscription: Subscription,
 }
 
 impl Replay {
     /// Creates the replay state of a consumer. `unfinished` is a replay from a previous run of the process that has been resumed.
-    pub fn new(followers: Followers, consumer: &str, unfinished: Option<Following>) -> Self {
-        let running = unfinished.map(|following| Running { from_ms: 0, following });
-        Self { followers, name: cursors(consumer), running: Mutex::new(running) }
+    pub fn new(consumers: Consumers, consumer: &str, unfinished: Option<Subscription>) -> Self {
+        let active = unfinished.map(|subscription| ActiveReplay { from_ms: 0, subscription });
+        Self { consumers, name: consumer_name(consumer), active: Mutex::new(active) }
     }
 
     /// Begins a replay of the messages since `from_ms`. Returns the actual start time, which is later if the older messages no longer exist.
-    /// `start` is called with that time and must start the feeds. Unit: ms since 1970.
+    /// `start_feeds` is called with that time and must start the feeds. Unit: ms since 1970.
     ///
     /// # Errors
     /// The journal could not be read, or the previous replay could not be ended.
-    pub async fn begin(&self, from_ms: u64, start: impl FnOnce(Registered, u64) -> Following) -> Result<u64, CallError> {
-        let mut running = self.running.lock().await;
-        if let Some(last) = running.take() {
-            last.following.end().await?;
+    pub async fn begin(&self, from_ms: u64, start_feeds: impl FnOnce(Registration, u64) -> Subscription) -> Result<u64, CallError> {
+        let mut active = self.active.lock().await;
+        if let Some(previous) = active.take() {
+            previous.subscription.unsubscribe().await?;
         }
-        let asked = i64::try_from(from_ms).unwrap_or(i64::MAX);
-        let (registered, from) = self.followers.register_since(&self.name, asked).await?;
-        let from_ms = u64::try_from(from).unwrap_or(0);
-        *running = Some(Running { from_ms, following: start(registered, from_ms) });
+        let requested_ms = i64::try_from(from_ms).unwrap_or(i64::MAX);
+        let (registration, actual_ms) = self.consumers.register_since(&self.name, requested_ms).await?;
+        let from_ms = u64::try_from(actual_ms).unwrap_or(0);
+        *active = Some(ActiveReplay { from_ms, subscription: start_feeds(registration, from_ms) });
         Ok(from_ms)
     }
 
     /// Returns the progress of the replay. `None`: there is none.
     pub async fn progress(&self) -> Option<api::ReplayProgress> {
-        let running = self.running.lock().await;
-        let Running { from_ms, following } = running.as_ref().filter(|running| !running.following.is_done())?;
-        let (messages, last_s) = following.taken();
-        Some(api::ReplayProgress { from_ms: *from_ms, at_ms: u64::try_from(last_s).unwrap_or(0).saturating_mul(1_000), messages })
+        let active = self.active.lock().await;
+        let ActiveReplay { from_ms, subscription } = active.as_ref().filter(|active| !active.subscription.is_done())?;
+        let (messages, last_timestamp_s) = subscription.accepted();
+        Some(api::ReplayProgress { from_ms: *from_ms, at_ms: u64::try_from(last_timestamp_s).unwrap_or(0).saturating_mul(1_000), messages })
     }
 }

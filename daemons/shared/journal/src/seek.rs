@@ -6,13 +6,13 @@ use wk_rpc::CallError;
 
 use crate::consumer::Consumer;
 use crate::journal::Journal;
-use crate::limits::BARE_ENTRIES_MAX;
+use crate::limits::METADATA_ENTRIES_MAX;
 
 /// Number of entries in the first read, when looking for an entry whose messages still exist. If all have been deleted, the next read is larger.
-const NEAR_ENTRIES: u32 = 4;
+const FIRST_READ_ENTRIES: u32 = 4;
 
 /// Creates a request for entries without their messages.
-pub(crate) fn bare(group: u32, after: u64, limit: u32) -> pb::JournalRequest {
+pub(crate) fn metadata_request(group: u32, after: u64, limit: u32) -> pb::JournalRequest {
     pb::JournalRequest { group, after, limit, bare: true, changes: true, ..pb::JournalRequest::default() }
 }
 
@@ -20,11 +20,11 @@ pub(crate) fn bare(group: u32, after: u64, limit: u32) -> pb::JournalRequest {
 ///
 /// # Errors
 /// [`CallError`].
-pub(crate) async fn older_than(journal: &dyn Journal, group: u32, after: u64, upto: u64, time_ms: i64) -> Result<u64, CallError> {
+pub(crate) async fn last_older_than(journal: &dyn Journal, group: u32, after: u64, upto: u64, time_ms: i64) -> Result<u64, CallError> {
     let (mut low, mut high) = (after, upto);
     while low < high {
         let middle = low + (high - low) / 2;
-        match stored(journal, group, middle, high).await? {
+        match first_stored(journal, group, middle, high).await? {
             Some((index, timestamp)) if timestamp.saturating_mul(1_000) < time_ms => low = index,
             _ => high = middle,
         }
@@ -34,10 +34,10 @@ pub(crate) async fn older_than(journal: &dyn Journal, group: u32, after: u64, up
 
 /// Returns index and time of the first entry in `(after, upto]` whose messages still exist.
 /// A cluster daemon of an earlier release sends no times; then the result is `None`, and nothing counts as old.
-async fn stored(journal: &dyn Journal, group: u32, mut after: u64, upto: u64) -> Result<Option<(u64, i64)>, CallError> {
-    let mut limit = NEAR_ENTRIES;
+async fn first_stored(journal: &dyn Journal, group: u32, mut after: u64, upto: u64) -> Result<Option<(u64, i64)>, CallError> {
+    let mut limit = FIRST_READ_ENTRIES;
     while after < upto {
-        let reply = journal.read(bare(group, after, limit)).await?;
+        let reply = journal.read(metadata_request(group, after, limit)).await?;
         let found = reply.entries.iter().find(|entry| entry.timestamp > 0 || !entry.records.is_empty());
         if let Some(entry) = found {
             return Ok(Some((entry.index, entry.timestamp)).filter(|(index, timestamp)| *index <= upto && *timestamp > 0));
@@ -46,45 +46,45 @@ async fn stored(journal: &dyn Journal, group: u32, mut after: u64, upto: u64) ->
             return Ok(None);
         }
         after = reply.upto;
-        limit = (limit * 4).min(BARE_ENTRIES_MAX);
+        limit = (limit * 4).min(METADATA_ENTRIES_MAX);
     }
     Ok(None)
 }
 
 /// Summary of the messages between two positions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Span {
+pub(crate) struct RangeSummary {
     pub(crate) messages: u64,
     /// Time of the first and of the last message; 0: there is none. Unit: s since 1970.
-    pub(crate) first_s: i64,
-    pub(crate) last_s: i64,
+    pub(crate) first_timestamp_s: i64,
+    pub(crate) last_timestamp_s: i64,
 }
 
-/// Counts the messages that `consumer` wants after `after`, up to `upto`. Stops at the time `until`, and returns the count so far.
+/// Counts the messages that `consumer` wants after `after`, up to `upto`. Stops at the time `deadline`, and returns the count so far.
 ///
 /// # Errors
 /// [`CallError`].
-pub(crate) async fn count(
+pub(crate) async fn count_messages(
     journal: &dyn Journal,
     consumer: &dyn Consumer,
     group: u32,
     mut after: u64,
     upto: u64,
-    until: Instant,
-) -> Result<Span, CallError> {
-    let mut span = Span::default();
-    while after < upto && Instant::now() < until {
-        let reply = journal.read(bare(group, after, BARE_ENTRIES_MAX)).await?;
-        let wanted = |entry: &&pb::JournalEntry| entry.index <= upto && entry.channel.is_some() && consumer.wants(entry);
-        for entry in reply.entries.iter().filter(wanted) {
-            span.messages += u64::from(entry.count);
-            span.last_s = entry.timestamp;
-            span.first_s = if span.first_s == 0 { entry.timestamp } else { span.first_s };
+    deadline: Instant,
+) -> Result<RangeSummary, CallError> {
+    let mut summary = RangeSummary::default();
+    while after < upto && Instant::now() < deadline {
+        let reply = journal.read(metadata_request(group, after, METADATA_ENTRIES_MAX)).await?;
+        let is_wanted = |entry: &&pb::JournalEntry| entry.index <= upto && entry.channel.is_some() && consumer.wants(entry);
+        for entry in reply.entries.iter().filter(is_wanted) {
+            summary.messages += u64::from(entry.count);
+            summary.last_timestamp_s = entry.timestamp;
+            summary.first_timestamp_s = if summary.first_timestamp_s == 0 { entry.timestamp } else { summary.first_timestamp_s };
         }
         if reply.upto <= after {
             break;
         }
         after = reply.upto;
     }
-    Ok(span)
+    Ok(summary)
 }

@@ -1,8 +1,8 @@
 //! Spool: a durable queue of notices that a backend has not accepted yet, stored as rows in the cluster. The api daemon writes the rows.
 //! Workers write them while the api daemon is unavailable.
 //!
-//! A **line** is the queue for one endpoint, event and node: `default/msg.offline/1001`. Its rows keep the order in which they were written.
-//! A node writes only its own line, but reads those of all nodes, because an earlier serving node may have left rows.
+//! There is one queue for each endpoint, event and node (`line` in the proto): `default/msg.offline/1001`. Its rows keep the order in which they were written.
+//! A node writes only its own queue, but reads those of all nodes, because an earlier serving node may have left rows.
 //! Format 1 of a row's value: the version, then the kind and the body of each item. Golden vector: `testdata/spool/v1`.
 
 use std::collections::HashMap;
@@ -15,30 +15,30 @@ use wk_link::codec::{DecodeError, Reader, put_blob};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_rpc::clock::unix_ms;
-use wk_rpc::{CallError, ClusterData};
+use wk_rpc::{CallError, ClusterDataClient};
 use wk_types::{Incarnation, NodeId};
 
 const VERSION: u8 = 1;
 
 /// A row is closed at this size. A single item may be larger. Unit: bytes.
-pub const ROW_BYTES: usize = 64 << 10;
+pub const ROW_BYTES_MAX: usize = 64 << 10;
 /// Maximum size of the rows in one proposal. Unit: bytes.
-const PROPOSAL_BYTES: usize = 2 << 20;
+const PROPOSAL_BYTES_MAX: usize = 2 << 20;
 
-/// Number of rows that are removed at a time when a line is cleared.
-const CLEARED_ROWS: u32 = 500;
+/// Number of rows that are removed at a time when a queue is cleared.
+const CLEAR_BATCH_ROWS: u32 = 500;
 
 /// An item in the spool.
 pub type Item = (Kind, Bytes);
 
-/// Position of a row in its line: time in ms since 1970, and a number.
-pub type Place = (u64, u64);
+/// Position of a row in its queue: time in ms since 1970, and a number.
+pub type RowPosition = (u64, u64);
 
 /// A row of the spool.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Row {
     /// Position of the row.
-    pub place: Place,
+    pub position: RowPosition,
     /// Size of the row. Unit: bytes.
     pub bytes: u64,
     /// Items in order, or an error when this build cannot read them.
@@ -47,38 +47,38 @@ pub struct Row {
 
 /// Oldest rows of a spool.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Oldest {
+pub struct RowPage {
     /// Rows in order.
     pub rows: Vec<Row>,
     /// Size of all rows. Unit: bytes.
-    pub bytes: u64,
+    pub total_bytes: u64,
     /// True when there are newer rows.
-    pub more: bool,
+    pub has_more: bool,
     /// True while the clocks of the nodes differ, so that the age of the rows is uncertain.
     pub clocks_differ: bool,
 }
 
 /// A write failed.
 #[derive(Debug)]
-pub struct Unwritten {
+pub struct WriteError {
     /// Reason.
     pub err: CallError,
     /// Rows that were written, or may have been written, before the failure.
-    pub places: Vec<Place>,
+    pub positions: Vec<RowPosition>,
 }
 
 /// Divides items into rows, in order.
 #[must_use]
-pub fn rows(items: &[Item]) -> Vec<&[Item]> {
+pub fn split_into_rows(items: &[Item]) -> Vec<&[Item]> {
     let mut rows = Vec::new();
     let mut rest = items;
     let mut end = 0;
     let mut bytes = 0;
     while let Some((_, body)) = rest.get(end) {
-        if end > 0 && bytes + body.len() > ROW_BYTES {
-            let (row, others) = rest.split_at(end);
+        if end > 0 && bytes + body.len() > ROW_BYTES_MAX {
+            let (row, tail) = rest.split_at(end);
             rows.push(row);
-            rest = others;
+            rest = tail;
             end = 0;
             bytes = 0;
         } else {
@@ -108,41 +108,48 @@ pub fn encode(items: &[Item]) -> Vec<u8> {
 /// # Errors
 /// The bytes are invalid, or of a newer version.
 pub fn decode(value: &Bytes) -> Result<Vec<Item>, DecodeError> {
-    let mut r = Reader::new(value);
-    if r.u8("version")? != VERSION {
-        return Err(DecodeError::Range("version"));
+    let mut reader = Reader::new(value);
+    if reader.u8("version")? != VERSION {
+        return Err(DecodeError::OutOfRange("version"));
     }
     let mut items = Vec::new();
-    while !r.is_empty() {
-        let kind = Kind::from_u8(r.u8("kind")?).ok_or(DecodeError::Range("kind"))?;
-        items.push((kind, value.slice_ref(r.blob("body")?)));
+    while !reader.is_empty() {
+        let kind = Kind::from_u8(reader.u8("kind")?).ok_or(DecodeError::OutOfRange("kind"))?;
+        items.push((kind, value.slice_ref(reader.blob("body")?)));
     }
     Ok(items)
 }
 
-/// Writes the line of this node, and reads the lines of all nodes.
+/// Writes the queue of this node, and reads the queues of all nodes.
 #[derive(Debug)]
 pub struct Spool {
-    cluster: ClusterData,
-    line: String,
+    cluster: ClusterDataClient,
+    queue_name: String,
     /// Upper half of the row numbers, so that two processes never write the same row.
-    writer: u64,
-    written: AtomicU64,
+    writer_id: u64,
+    row_counter: AtomicU64,
     /// Time of the newest row. It keeps the order when the clock is set back.
     newest_ms: Mutex<u64>,
-    /// Lines of the rows of other nodes that were read and are not removed yet.
-    foreign: Mutex<HashMap<Place, String>>,
+    /// Queue names of the rows of other nodes that were read and are not removed yet.
+    foreign_queues: Mutex<HashMap<RowPosition, String>>,
 }
 
 impl Spool {
-    /// Creates the line for an event of a node and an endpoint. `incarnation` is that of this process.
-    pub fn new(cluster: ClusterData, endpoint: &str, event: &str, node: NodeId, incarnation: Incarnation) -> Self {
-        let (line, writer) = (format!("{endpoint}/{event}/{node}"), incarnation << 32);
-        Self { cluster, line, writer, written: AtomicU64::new(0), newest_ms: Mutex::default(), foreign: Mutex::default() }
+    /// Creates the queue for an event of a node and an endpoint. `incarnation` is that of this process.
+    pub fn new(cluster: ClusterDataClient, endpoint: &str, event: &str, node: NodeId, incarnation: Incarnation) -> Self {
+        let (queue_name, writer_id) = (format!("{endpoint}/{event}/{node}"), incarnation << 32);
+        Self {
+            cluster,
+            queue_name,
+            writer_id,
+            row_counter: AtomicU64::new(0),
+            newest_ms: Mutex::default(),
+            foreign_queues: Mutex::default(),
+        }
     }
 
     /// Ensures that new rows sort after a row that another process wrote at `time_ms`.
-    pub fn is_behind(&self, time_ms: u64) {
+    pub fn advance_past(&self, time_ms: u64) {
         let mut newest = self.newest_ms.lock();
         *newest = (*newest).max(time_ms.saturating_add(1));
     }
@@ -150,74 +157,78 @@ impl Spool {
     /// Appends rows and returns their positions. After an error, a retry stores them at other positions.
     ///
     /// # Errors
-    /// [`Unwritten`].
-    pub async fn put(&self, rows: &[&[Item]]) -> Result<Vec<Place>, Unwritten> {
+    /// [`WriteError`].
+    pub async fn append(&self, rows: &[&[Item]]) -> Result<Vec<RowPosition>, WriteError> {
         let values: Vec<_> = rows.iter().map(|row| encode(row)).collect();
-        let (mut places, mut values) = (Vec::with_capacity(rows.len()), values.into_iter().peekable());
+        let (mut positions, mut values) = (Vec::with_capacity(rows.len()), values.into_iter().peekable());
         while values.peek().is_some() {
-            let stored = places.len();
+            let written_count = positions.len();
             let mut commands = Vec::new();
             let mut bytes = 0;
-            while let Some(value) = values.next_if(|value| commands.is_empty() || bytes + value.len() <= PROPOSAL_BYTES) {
-                let place = self.next();
+            while let Some(value) = values.next_if(|value| commands.is_empty() || bytes + value.len() <= PROPOSAL_BYTES_MAX) {
+                let position = self.next_position();
                 bytes += value.len();
-                places.push(place);
+                positions.push(position);
                 commands.push(pb::Command {
-                    routing_id: self.line.clone(),
-                    change: Some(Change::Spool(pb::SpoolRow { key: Some(self.key(place)), value })),
+                    routing_id: self.queue_name.clone(),
+                    change: Some(Change::Spool(pb::SpoolRow { key: Some(self.key(position)), value })),
                 });
             }
             if let Err(err) = self.cluster.propose(commands).await {
                 if err.code() != pb::Code::UnknownOutcome {
-                    places.truncate(stored);
+                    positions.truncate(written_count);
                 }
-                return Err(Unwritten { err, places });
+                return Err(WriteError { err, positions });
             }
         }
-        Ok(places)
+        Ok(positions)
     }
 
     /// Returns the oldest rows.
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn oldest(&self, limit: u32) -> Result<Oldest, CallError> {
-        self.after(None, limit).await
+    pub async fn read_oldest(&self, limit: u32) -> Result<RowPage, CallError> {
+        self.read_after(None, limit).await
     }
 
     /// Returns the oldest rows after a row. `None`: the oldest of all.
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn after(&self, after: Option<Place>, limit: u32) -> Result<Oldest, CallError> {
-        let request = pb::SpoolRequest { line: self.line.clone(), limit, after: after.map(|place| self.key(place)), all_nodes: true };
+    pub async fn read_after(&self, after: Option<RowPosition>, limit: u32) -> Result<RowPage, CallError> {
+        let request =
+            pb::SpoolRequest { line: self.queue_name.clone(), limit, after: after.map(|position| self.key(position)), all_nodes: true };
         let reply = self.cluster.spool(request).await?;
         let row = |row: pb::SpoolRow| {
             let key = row.key.unwrap_or_default();
             let bytes = u64::try_from(row.value.len()).unwrap_or(0);
-            let place = (key.time_ms, key.number);
-            if key.line != self.line {
-                self.foreign.lock().insert(place, key.line);
+            let position = (key.time_ms, key.number);
+            if key.line != self.queue_name {
+                self.foreign_queues.lock().insert(position, key.line);
             }
-            Row { place, bytes, items: decode(&row.value.into()) }
+            Row { position, bytes, items: decode(&row.value.into()) }
         };
         // UNTIL 0.4: a cluster daemon of an earlier release always begins with the oldest row.
-        let rows = reply.rows.into_iter().map(row).filter(|row| after.is_none_or(|after| row.place > after));
-        Ok(Oldest { rows: rows.collect(), bytes: reply.bytes, more: reply.more, clocks_differ: reply.clocks_differ })
+        let rows = reply.rows.into_iter().map(row).filter(|row| after.is_none_or(|after| row.position > after));
+        Ok(RowPage { rows: rows.collect(), total_bytes: reply.bytes, has_more: reply.more, clocks_differ: reply.clocks_differ })
     }
 
     /// Removes rows.
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn remove(&self, places: &[Place]) -> Result<(), CallError> {
-        let command = |place: &Place| {
-            let line = self.foreign.lock().get(place).unwrap_or(&self.line).clone();
-            pb::Command { routing_id: line.clone(), change: Some(Change::Unspool(pb::SpoolKey { line, ..self.key(*place) })) }
+    pub async fn remove(&self, positions: &[RowPosition]) -> Result<(), CallError> {
+        let command = |position: &RowPosition| {
+            let queue_name = self.foreign_queues.lock().get(position).unwrap_or(&self.queue_name).clone();
+            pb::Command {
+                routing_id: queue_name.clone(),
+                change: Some(Change::Unspool(pb::SpoolKey { line: queue_name, ..self.key(*position) })),
+            }
         };
-        self.cluster.propose(places.iter().map(command).collect()).await?;
-        let mut foreign = self.foreign.lock();
-        places.iter().for_each(|place| drop(foreign.remove(place)));
+        self.cluster.propose(positions.iter().map(command).collect()).await?;
+        let mut foreign_queues = self.foreign_queues.lock();
+        positions.iter().for_each(|position| drop(foreign_queues.remove(position)));
         Ok(())
     }
 
@@ -227,22 +238,22 @@ impl Spool {
     /// [`CallError`]. Then some rows may be left.
     pub async fn clear(&self) -> Result<(), CallError> {
         loop {
-            let rows = self.oldest(CLEARED_ROWS).await?.rows;
+            let rows = self.read_oldest(CLEAR_BATCH_ROWS).await?.rows;
             if rows.is_empty() {
                 return Ok(());
             }
-            self.remove(&rows.iter().map(|row| row.place).collect::<Vec<_>>()).await?;
+            self.remove(&rows.iter().map(|row| row.position).collect::<Vec<_>>()).await?;
         }
     }
 
-    fn next(&self) -> Place {
+    fn next_position(&self) -> RowPosition {
         let mut newest = self.newest_ms.lock();
         *newest = (*newest).max(u64::try_from(unix_ms()).unwrap_or(0));
-        (*newest, self.writer | (self.written.fetch_add(1, Ordering::Relaxed) & u64::from(u32::MAX)))
+        (*newest, self.writer_id | (self.row_counter.fetch_add(1, Ordering::Relaxed) & u64::from(u32::MAX)))
     }
 
-    fn key(&self, (time_ms, number): Place) -> pb::SpoolKey {
-        pb::SpoolKey { line: self.line.clone(), time_ms, number }
+    fn key(&self, (time_ms, number): RowPosition) -> pb::SpoolKey {
+        pb::SpoolKey { line: self.queue_name.clone(), time_ms, number }
     }
 }
 
@@ -255,11 +266,11 @@ mod tests {
     }
 
     #[test]
-    fn rows_are_bounded_and_keep_the_order() {
-        let items = [item(Kind::Online, 9), item(Kind::Online, ROW_BYTES), item(Kind::Online, 1), item(Kind::Online, 2)];
-        assert_eq!(rows(&items).iter().map(|row| row.len()).collect::<Vec<_>>(), [1, 1, 2]);
-        assert_eq!(rows(&items).concat(), items);
-        assert!(rows(&[]).is_empty());
+    fn rows_are_bounded_and_ordered() {
+        let items = [item(Kind::Online, 9), item(Kind::Online, ROW_BYTES_MAX), item(Kind::Online, 1), item(Kind::Online, 2)];
+        assert_eq!(split_into_rows(&items).iter().map(|row| row.len()).collect::<Vec<_>>(), [1, 1, 2]);
+        assert_eq!(split_into_rows(&items).concat(), items);
+        assert!(split_into_rows(&[]).is_empty());
     }
 
     #[test]

@@ -10,29 +10,31 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::consumer::{Failure, Trouble};
-use crate::limits::{ALONE_FOR, ALONE_PAUSE_MAX, REFUSALS_ALONE, REFUSED_PAUSE, RETRY_MAX, RETRY_MIN};
-use crate::trial::asked;
+use crate::batch_sizer::requested_delay;
+use crate::consumer::{Failure, FailureKind};
+use crate::limits::{
+    REFUSAL_BACKOFF_MIN, REFUSALS_BEFORE_PROBE, RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN, SUSPECT_BACKOFF_MAX, SUSPECT_FAILING_MAX,
+};
 
 /// For this long after a failure, the consumer is assumed not to have recovered.
-const AT_ONCE: Duration = Duration::from_secs(1);
+const PROBE_WINDOW: Duration = Duration::from_secs(1);
 
 /// Numbers of requests to a consumer. Requests are numbered from 1, in the order in which they begin.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Requests {
+pub struct RequestSeqs {
     /// Newest request that has begun.
-    pub begun: u64,
+    pub last_started: u64,
     /// Newest request that had succeeded when the failed request began.
-    pub taken: u64,
+    pub last_accepted: u64,
 }
 
 /// Next step for a message that failed alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// Send it alone again after this pause.
-    Again(Duration),
+    /// Send it alone again after this delay.
+    RetryAfter(Duration),
     /// The message is faulty: store it as a dead letter.
-    AtFault,
+    DeadLetter,
 }
 
 /// State of a message that failed alone.
@@ -40,27 +42,27 @@ pub enum Verdict {
 pub struct Suspect {
     /// The message is faulty after this many refusals; 0: never.
     refusals_max: u32,
-    began: Instant,
+    started_at: Instant,
     /// Number of requests with this message alone.
     tries: u32,
     /// Set between the two tries of an attempt: (other messages were accepted since the previous attempt, the first try was refused).
-    first: Option<(bool, bool)>,
+    first_try: Option<(bool, bool)>,
     /// Newest request that had begun when the last try ended.
-    since: u64,
-    ended: Instant,
+    last_failure_seq: u64,
+    last_attempt_at: Instant,
     /// True when both tries of the last attempt were refused.
     is_refused: bool,
     /// Number of attempts that were refused.
-    refused: u32,
-    /// Number of attempts in a row between which no other message was taken.
-    quiet: u32,
+    refused_attempts: u32,
+    /// Number of attempts in a row between which no other message was accepted.
+    quiet_attempts: u32,
     /// Number of attempts since the last outage of the consumer. It determines the backoff.
-    steps: u32,
-    /// True when other messages were taken between two attempts.
-    judged: bool,
-    /// Number of refused attempts before which other messages were taken. Only these count against the message.
-    refusals: u32,
-    /// Total time during which this message failed while others were taken.
+    backoff_steps: u32,
+    /// True when other messages were accepted between two attempts.
+    others_succeeded: bool,
+    /// Number of refused attempts before which other messages were accepted. Only these count against the message.
+    counted_refusals: u32,
+    /// Total time during which this message failed while others were accepted.
     failed_for: Duration,
 }
 
@@ -69,17 +71,17 @@ impl Suspect {
     pub fn new(refusals_max: u32, now: Instant) -> Self {
         Self {
             refusals_max,
-            began: now,
+            started_at: now,
             tries: 0,
-            first: None,
-            since: u64::MAX,
-            ended: now,
+            first_try: None,
+            last_failure_seq: u64::MAX,
+            last_attempt_at: now,
             is_refused: false,
-            refused: 0,
-            quiet: 0,
-            steps: 0,
-            judged: false,
-            refusals: 0,
+            refused_attempts: 0,
+            quiet_attempts: 0,
+            backoff_steps: 0,
+            others_succeeded: false,
+            counted_refusals: 0,
             failed_for: Duration::ZERO,
         }
     }
@@ -90,116 +92,123 @@ impl Suspect {
     }
 
     /// Number of the newest request that had begun when the message last failed. If no later request succeeds, the consumer may be down.
-    pub fn since(&self) -> u64 {
-        self.since
+    pub fn last_failure_seq(&self) -> u64 {
+        self.last_failure_seq
     }
 
     /// Records that the consumer is down and nothing is sent before `until`. This time does not count against the message.
-    pub fn waits(&mut self, until: Instant) {
-        self.first = None;
-        self.ended = until;
-        self.steps = 0;
+    pub fn record_outage(&mut self, until: Instant) {
+        self.first_try = None;
+        self.last_attempt_at = until;
+        self.backoff_steps = 0;
     }
 
     /// True when newer messages of the same channel should be sent to test the consumer.
-    /// True only within [`AT_ONCE`] of a failure. Later the consumer may have recovered, and an accepted newer message would not show that this one
+    /// True only within [`PROBE_WINDOW`] of a failure. Later the consumer may have recovered, and an accepted newer message would not show that this one
     /// is faulty.
-    pub fn needs_others(&self, now: Instant) -> bool {
-        let is_refused = self.is_refused && self.refused >= self.refusals_max.min(REFUSALS_ALONE);
-        let is_now = self.ended <= now && now - self.ended < AT_ONCE;
-        self.refusals_max > 0 && is_now && (is_refused || now - self.began >= ALONE_FOR)
+    pub fn should_probe(&self, now: Instant) -> bool {
+        let is_refused = self.is_refused && self.refused_attempts >= self.refusals_max.min(REFUSALS_BEFORE_PROBE);
+        let is_recent = self.last_attempt_at <= now && now - self.last_attempt_at < PROBE_WINDOW;
+        self.refusals_max > 0 && is_recent && (is_refused || now - self.started_at >= SUSPECT_FAILING_MAX)
     }
 
-    /// Handles a failure of the message when it was sent alone. Not for [`Trouble::Away`], which says nothing about the message.
-    pub fn failed(&mut self, failure: &Failure, requests: Requests, now: Instant) -> Verdict {
+    /// Handles a failure of the message when it was sent alone. Not for [`FailureKind::Unavailable`], which says nothing about the message.
+    pub fn record_failure(&mut self, failure: &Failure, request_seqs: RequestSeqs, now: Instant) -> Verdict {
         self.tries = self.tries.saturating_add(1);
-        let others = requests.taken > self.since;
-        let refused = matches!(failure.trouble, Trouble::Refused | Trouble::TooLarge);
-        self.since = requests.begun;
-        let Some((others, refused_first)) = self.first.take() else {
-            self.first = Some((others, refused));
-            return Verdict::Again(asked(failure));
+        let others_accepted = request_seqs.last_accepted > self.last_failure_seq;
+        let was_refused = matches!(failure.kind, FailureKind::Refused | FailureKind::TooLarge);
+        self.last_failure_seq = request_seqs.last_started;
+        let Some((others_accepted, first_refused)) = self.first_try.take() else {
+            self.first_try = Some((others_accepted, was_refused));
+            return Verdict::RetryAfter(requested_delay(failure));
         };
-        let refused = refused && refused_first;
-        self.is_refused = refused;
-        self.refused += u32::from(refused);
-        self.steps += 1;
-        if others {
-            (self.judged, self.quiet) = (true, 0);
-            self.refusals += u32::from(refused);
-            self.failed_for += now - self.ended;
+        let was_refused = was_refused && first_refused;
+        self.is_refused = was_refused;
+        self.refused_attempts += u32::from(was_refused);
+        self.backoff_steps += 1;
+        if others_accepted {
+            (self.others_succeeded, self.quiet_attempts) = (true, 0);
+            self.counted_refusals += u32::from(was_refused);
+            self.failed_for += now - self.last_attempt_at;
         } else {
-            self.quiet += 1;
+            self.quiet_attempts += 1;
         }
-        self.ended = now;
-        let is_refused = refused && self.refusals >= self.refusals_max;
-        if others && self.refusals_max > 0 && (is_refused || self.failed_for >= ALONE_FOR) {
-            return Verdict::AtFault;
+        self.last_attempt_at = now;
+        let is_over_limit = was_refused && self.counted_refusals >= self.refusals_max;
+        if others_accepted && self.refusals_max > 0 && (is_over_limit || self.failed_for >= SUSPECT_FAILING_MAX) {
+            return Verdict::DeadLetter;
         }
-        let (first, longest, steps) = match (refused, others) {
-            (true, true) => (REFUSED_PAUSE, RETRY_MAX, self.refusals),
-            (true, false) => (REFUSED_PAUSE, RETRY_MAX, self.quiet),
-            (false, _) => (RETRY_MIN, if self.judged { ALONE_PAUSE_MAX } else { RETRY_MAX }, self.steps),
+        let (backoff_min, backoff_max, backoff_steps) = match (was_refused, others_accepted) {
+            (true, true) => (REFUSAL_BACKOFF_MIN, RETRY_BACKOFF_MAX, self.counted_refusals),
+            (true, false) => (REFUSAL_BACKOFF_MIN, RETRY_BACKOFF_MAX, self.quiet_attempts),
+            (false, _) => {
+                (RETRY_BACKOFF_MIN, if self.others_succeeded { SUSPECT_BACKOFF_MAX } else { RETRY_BACKOFF_MAX }, self.backoff_steps)
+            }
         };
-        Verdict::Again((first * (1 << steps.saturating_sub(1).min(16))).min(longest).max(asked(failure)))
+        Verdict::RetryAfter((backoff_min * (1 << backoff_steps.saturating_sub(1).min(16))).min(backoff_max).max(requested_delay(failure)))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Trouble::{Refused, TooLarge, TooMuch, Unclear};
+    use super::FailureKind::{Overloaded, Refused, TooLarge, UnknownOutcome};
     use super::*;
 
-    /// Simulates tries of one message: the result of each, and whether another message was taken before it. Returns the number of the try after which
+    /// Simulates tries of one message: the result of each, and whether another message was accepted before it. Returns the number of the try after which
     /// the message counts as faulty.
-    fn judge(refusals_max: u32, tries: impl IntoIterator<Item = (Trouble, bool)>) -> Option<usize> {
-        let (mut now, mut requests) = (Instant::now(), Requests::default());
+    fn tries_until_dead_letter(refusals_max: u32, tries: impl IntoIterator<Item = (FailureKind, bool)>) -> Option<usize> {
+        let (mut now, mut request_seqs) = (Instant::now(), RequestSeqs::default());
         let mut suspect = Suspect::new(refusals_max, now);
-        for (number, (trouble, others)) in (1..).zip(tries) {
-            requests.begun += 1;
-            if others {
-                requests.taken = requests.begun;
-                requests.begun += 1;
+        for (index, (kind, others_accepted)) in (1..).zip(tries) {
+            request_seqs.last_started += 1;
+            if others_accepted {
+                request_seqs.last_accepted = request_seqs.last_started;
+                request_seqs.last_started += 1;
             }
-            let failure = Failure { trouble, reason: String::new(), retry_after: None };
-            match suspect.failed(&failure, requests, now) {
-                Verdict::AtFault => return Some(number),
-                Verdict::Again(pause) => now += pause,
+            let failure = Failure { kind, reason: String::new(), retry_after: None };
+            match suspect.record_failure(&failure, request_seqs, now) {
+                Verdict::DeadLetter => return Some(index),
+                Verdict::RetryAfter(delay) => now += delay,
             }
         }
         None
     }
 
     /// Pairs of tries with the same result, with or without a successful message before each pair.
-    fn pairs(trouble: Trouble, others: bool) -> impl Iterator<Item = (Trouble, bool)> {
-        (0..4_000).map(move |number| (trouble, others && number % 2 == 0))
+    fn attempts(kind: FailureKind, others_accepted: bool) -> impl Iterator<Item = (FailureKind, bool)> {
+        (0..4_000).map(move |index| (kind, others_accepted && index % 2 == 0))
     }
 
     #[test]
-    fn only_refusals_between_others_make_a_message_dead() {
-        let hour = |found: Option<usize>| found.is_some_and(|tries| (20..80).contains(&tries));
+    fn refusals_count_only_while_others_are_accepted() {
+        let is_about_an_hour = |found: Option<usize>| found.is_some_and(|tries| (20..80).contains(&tries));
         // The first attempt does not count, because it is not yet known whether other messages are accepted.
-        assert_eq!(judge(5, pairs(Refused, true)), Some(12));
-        assert_eq!(judge(1, pairs(TooLarge, true)), Some(4));
-        assert_eq!(judge(5, pairs(Refused, false)), None, "it refuses everything");
-        assert_eq!(judge(5, pairs(Unclear, false)), None, "an outage");
+        assert_eq!(tries_until_dead_letter(5, attempts(Refused, true)), Some(12));
+        assert_eq!(tries_until_dead_letter(1, attempts(TooLarge, true)), Some(4));
+        assert_eq!(tries_until_dead_letter(5, attempts(Refused, false)), None, "it refuses everything");
+        assert_eq!(tries_until_dead_letter(5, attempts(UnknownOutcome, false)), None, "an outage");
         assert!(
-            hour(judge(5, pairs(Unclear, true))) && hour(judge(1, pairs(TooMuch, true))),
+            is_about_an_hour(tries_until_dead_letter(5, attempts(UnknownOutcome, true)))
+                && is_about_an_hour(tries_until_dead_letter(1, attempts(Overloaded, true))),
             "a message that keeps failing without a refusal is faulty after an hour"
         );
-        assert_eq!((judge(0, pairs(Refused, true)), judge(0, pairs(Unclear, true))), (None, None), "none is ever put aside");
+        assert_eq!(
+            (tries_until_dead_letter(0, attempts(Refused, true)), tries_until_dead_letter(0, attempts(UnknownOutcome, true))),
+            (None, None),
+            "none is ever put aside"
+        );
         // The first try is refused, the second has an unknown result.
-        let half = (0..30).map(|number| if number % 2 == 0 { (Refused, true) } else { (Unclear, false) });
-        assert_eq!(judge(5, half), None);
-        // Refusals during an outage, and broken connections while others are taken, do not count.
-        let mixed = pairs(Refused, false).take(40).chain(pairs(Unclear, true).take(6)).chain(pairs(Refused, true));
-        assert_eq!(judge(5, mixed), Some(40 + 6 + 10));
+        let half_refused = (0..30).map(|index| if index % 2 == 0 { (Refused, true) } else { (UnknownOutcome, false) });
+        assert_eq!(tries_until_dead_letter(5, half_refused), None);
+        // Refusals during an outage, and broken connections while others are accepted, do not count.
+        let mixed = attempts(Refused, false).take(40).chain(attempts(UnknownOutcome, true).take(6)).chain(attempts(Refused, true));
+        assert_eq!(tries_until_dead_letter(5, mixed), Some(40 + 6 + 10));
     }
 
     #[test]
-    fn an_hour_counts_only_while_others_are_taken() {
-        // An outage of many hours, after which others are taken.
-        let tries = pairs(Unclear, false).take(2_000).chain(pairs(Unclear, true));
-        assert!(judge(5, tries).is_some_and(|tries| tries > 2_020));
+    fn failing_time_counts_only_while_others_are_accepted() {
+        // An outage of many hours, after which others are accepted.
+        let tries = attempts(UnknownOutcome, false).take(2_000).chain(attempts(UnknownOutcome, true));
+        assert!(tries_until_dead_letter(5, tries).is_some_and(|tries| tries > 2_020));
     }
 }

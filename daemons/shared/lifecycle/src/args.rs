@@ -37,18 +37,18 @@ pub struct Args {
 /// Parses the command line of this process and calls `main` with it.
 /// A wrong command line exits with [`Exit::Usage`], so that the daemon is not restarted. Clap's own exit code would be treated as a crash.
 pub fn with_cli<C: Parser>(main: impl FnOnce(C) -> ExitCode) -> ExitCode {
-    match parsed(std::env::args_os()) {
+    match parse_args(std::env::args_os()) {
         Ok(cli) => main(cli),
         Err(exit) => exit.into(),
     }
 }
 
 /// Parses the arguments. A request for help or the version is not an error.
-fn parsed<C: Parser>(args: impl Iterator<Item = OsString>) -> Result<C, Exit> {
+fn parse_args<C: Parser>(args: impl Iterator<Item = OsString>) -> Result<C, Exit> {
     C::try_parse_from(args).map_err(|message| {
         // The output may be closed.
         drop(message.print());
-        if message.use_stderr() { Exit::Usage } else { Exit::Done }
+        if message.use_stderr() { Exit::Usage } else { Exit::Success }
     })
 }
 
@@ -64,9 +64,9 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_command_line_is_a_usage_error() {
-        let end = |word: &str| parsed::<Cli>(["wk-x", word].map(OsString::from).into_iter()).map(|cli| cli.args.slot);
-        assert_eq!([end("--nonsense"), end("word"), end("--slot=x")], [Err(Exit::Usage); 3]);
-        assert_eq!([end("--help"), end("--version"), end("--slot=3")], [Err(Exit::Done), Err(Exit::Done), Ok(3)]);
+    fn invalid_command_line_is_a_usage_error() {
+        let parse = |arg: &str| parse_args::<Cli>(["wk-x", arg].map(OsString::from).into_iter()).map(|cli| cli.args.slot);
+        assert_eq!([parse("--nonsense"), parse("word"), parse("--slot=x")], [Err(Exit::Usage); 3]);
+        assert_eq!([parse("--help"), parse("--version"), parse("--slot=3")], [Err(Exit::Success), Err(Exit::Success), Ok(3)]);
     }
 }

@@ -1,7 +1,7 @@
 //! TLS certificate of a daemon.
 
 use wk_rpc::clock::unix_s;
-use wk_tls::{Certificates, Files, Notice};
+use wk_tls::{CertFiles, CertProblem, Certificates};
 
 use crate::context::Context;
 
@@ -11,15 +11,16 @@ impl Context {
     #[must_use]
     pub fn certificates(&self, component: &'static str) -> Certificates {
         let (certificate, key) = self.config().tls_files();
-        let certificates = Certificates::open(Files { certificate, key }, unix_s());
-        let (followed, again) = (certificates.clone(), certificates.clone());
-        self.set_reread(move || again.read_again());
-        self.component(component).serving();
-        let (told, stop) = (self.clone(), self.shutdown_token());
+        let certificates = Certificates::open(CertFiles { certificate, key }, unix_s());
+        let (watched, reloader) = (certificates.clone(), certificates.clone());
+        self.set_reload_hook(move || reloader.request_reload());
+        self.component(component).set_serving();
+        let (context, stop) = (self.clone(), self.shutdown_token());
         self.tasks().spawn(async move {
-            let tell =
-                |notice: Option<&Notice>| told.set_notice(component, notice.is_none_or(|n| n.serves), notice.map(ToString::to_string));
-            stop.run_until_cancelled(followed.follow(unix_s, tell)).await
+            let report = |problem: Option<&CertProblem>| {
+                context.set_component_status(component, problem.is_none_or(|n| n.is_serving), problem.map(ToString::to_string))
+            };
+            stop.run_until_cancelled(watched.watch(unix_s, report)).await
         });
         certificates
     }

@@ -1,7 +1,7 @@
 //! [`Context`]: the interface between a daemon's service function and its process.
 
-mod home;
-mod life;
+mod phase;
+mod serving_node;
 
 use std::fmt;
 use std::net::TcpListener;
@@ -21,31 +21,31 @@ use tonic::service::Routes;
 use wk_config::Config;
 use wk_proto::lifecycle::v1::{ActivateReply, InFlightReply};
 use wk_rpc::serve::ServeError;
-use wk_rpc::{Beside, ClusterData, ServeOptions, TableWatch};
+use wk_rpc::{ClusterDataClient, RawHandler, ServeOptions, TableWatch};
 use wk_telemetry::{LogHandle, Metrics};
 use wk_types::{Incarnation, InstanceName};
 
-use crate::health::{Board, Component};
+use crate::health::{Component, HealthRegistry};
 use crate::hooks::{Hook, HookState};
-use crate::last_end::LastEnd;
+use crate::last_exit::LastExit;
 use crate::launch::Launch;
 use crate::notify::Notifier;
-use crate::reexec::{Order, Passage, lasting};
+use crate::reexec::{ReexecCommand, ReexecState, fixed_settings};
 
-pub(crate) use home::leave_at_once;
-pub use home::{Home, at_home};
-pub use life::Phase;
+pub use phase::Phase;
+pub(crate) use serving_node::exit_superseded;
+pub use serving_node::{ServingLease, run_on_serving_node};
 
 /// Numbers of items in flight: `wk.lifecycle.v1.InFlightReply`.
 pub type InFlight = InFlightReply;
 
 /// Mechanism that a daemon has chosen among several, for example for socket I/O.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Means {
+pub struct Mechanism {
     /// Name of the mechanism, such as `io_uring`.
-    pub by: String,
+    pub name: String,
     /// Reason why the preferred mechanism is not used, and what to do about it. Empty: it is used.
-    pub why: String,
+    pub fallback_reason: String,
 }
 
 /// Handle to the lifecycle of this process. Cheap to clone; all clones share the state.
@@ -72,25 +72,25 @@ pub(crate) struct Inner {
     config: Arc<Config>,
     runtime_dir: std::path::PathBuf,
     slots: Vec<u16>,
-    supervised: bool,
-    native: bool,
-    last_end: LastEnd,
-    pub(crate) board: Arc<Board>,
+    is_supervised: bool,
+    is_systemd_native: bool,
+    last_exit: LastExit,
+    pub(crate) health: Arc<HealthRegistry>,
     pub(crate) activate: Arc<HookState>,
     pub(crate) admit: Arc<HookState>,
     pub(crate) quiesce: Arc<HookState>,
-    in_flight: OnceLock<InFlightSource>,
-    reread: OnceLock<Box<dyn Fn() + Send + Sync>>,
-    means: OnceLock<Means>,
+    in_flight_source: OnceLock<InFlightSource>,
+    reload_hook: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    mechanism: OnceLock<Mechanism>,
     /// Set when a worker is asked to stop. It continues to work until other workers have taken over its buckets.
     pub(crate) leaving: CancellationToken,
     /// True while this process is connected to the cluster daemon that hosts the node table. Only used without a supervisor.
-    pub(crate) hosted: AtomicBool,
+    pub(crate) is_connected_to_host: AtomicBool,
     shutdown: CancellationToken,
     /// Start of the drain.
-    drain_began: OnceLock<Instant>,
+    drain_started_at: OnceLock<Instant>,
     /// Set when the daemon only writes its remaining data to disk and waits for nothing else.
-    closing: AtomicBool,
+    is_flushing: AtomicBool,
     phase: watch::Sender<Phase>,
     tasks: TaskTracker,
     metrics: Metrics,
@@ -99,23 +99,23 @@ pub(crate) struct Inner {
     /// Last status line for operators.
     status: Mutex<String>,
     table: OnceLock<TableWatch>,
-    /// Term in which this daemon began to work: [`Home::time_of`].
-    time: OnceLock<u64>,
-    /// Most recently read content of the note that names the home node ([`Home`]).
-    noted: Mutex<Option<Home>>,
-    /// State for a handover to another program in this process, and for its rollback.
-    pub(crate) passage: Arc<Passage>,
-    /// Number and result of the last handover.
-    pub(crate) exchanged: Mutex<(u64, String)>,
-    /// Receiver of handover requests, with the state formats that this program can write.
-    pub(crate) orders: Mutex<Option<(RangeInclusive<u32>, mpsc::Sender<Order>)>>,
+    /// Term in which this daemon began to work: [`ServingLease::term_for`].
+    start_term: OnceLock<u64>,
+    /// Most recently read lease.
+    last_lease: Mutex<Option<ServingLease>>,
+    /// State for a reexec to another program in this process, and for its rollback.
+    pub(crate) reexec_state: Arc<ReexecState>,
+    /// Number and result of the last reexec.
+    pub(crate) last_reexec: Mutex<(u64, String)>,
+    /// Receiver of reexec requests, with the state formats that this program can write.
+    pub(crate) reexec_commands: Mutex<Option<(RangeInclusive<u32>, mpsc::Sender<ReexecCommand>)>>,
 }
 
 impl Context {
     /// Creates a context for a launch. Called by [`crate::run()`] and by tests of service functions.
     /// `components` are the daemon's health check names. `log` is the log filter that `SetLogFilter` changes.
     pub fn new(launch: Launch, components: &[&str], log: Option<LogHandle>) -> Self {
-        let notifier = Notifier::new(&wk_config::Env::process(), launch.supervised);
+        let notifier = Notifier::new(&wk_config::Env::from_process(), launch.supervised);
         Self {
             inner: Arc::new(Inner {
                 instance: launch.instance,
@@ -125,25 +125,25 @@ impl Context {
                 config: Arc::clone(&launch.config),
                 runtime_dir: launch.runtime_dir.clone(),
                 slots: launch.slots.clone(),
-                supervised: launch.supervised,
-                native: launch.native,
-                last_end: launch.last_end,
-                passage: Arc::clone(&launch.passage),
-                exchanged: Mutex::default(),
-                orders: Mutex::default(),
+                is_supervised: launch.supervised,
+                is_systemd_native: launch.is_systemd_native,
+                last_exit: launch.last_exit,
+                reexec_state: Arc::clone(&launch.reexec_state),
+                last_reexec: Mutex::default(),
+                reexec_commands: Mutex::default(),
                 launch: Mutex::new(launch),
-                board: Arc::new(Board::new(components)),
+                health: Arc::new(HealthRegistry::new(components)),
                 activate: Arc::default(),
                 admit: Arc::default(),
                 quiesce: Arc::default(),
-                in_flight: OnceLock::new(),
-                reread: OnceLock::new(),
-                means: OnceLock::new(),
+                in_flight_source: OnceLock::new(),
+                reload_hook: OnceLock::new(),
+                mechanism: OnceLock::new(),
                 leaving: CancellationToken::new(),
-                hosted: AtomicBool::new(false),
+                is_connected_to_host: AtomicBool::new(false),
                 shutdown: CancellationToken::new(),
-                drain_began: OnceLock::new(),
-                closing: AtomicBool::new(false),
+                drain_started_at: OnceLock::new(),
+                is_flushing: AtomicBool::new(false),
                 phase: watch::channel(Phase::Starting).0,
                 tasks: TaskTracker::new(),
                 metrics: Metrics::new(),
@@ -151,8 +151,8 @@ impl Context {
                 notifier,
                 status: Mutex::new("ready".to_owned()),
                 table: OnceLock::new(),
-                time: OnceLock::new(),
-                noted: Mutex::default(),
+                start_term: OnceLock::new(),
+                last_lease: Mutex::default(),
             }),
         }
     }
@@ -193,24 +193,24 @@ impl Context {
     }
 
     /// True when a supervisor started this process.
-    pub fn supervised(&self) -> bool {
-        self.inner.supervised
+    pub fn is_supervised(&self) -> bool {
+        self.inner.is_supervised
     }
 
     /// True when systemd or a person started this process, and the cluster daemon hosts the node table.
-    pub fn native(&self) -> bool {
-        self.inner.native
+    pub fn is_systemd_native(&self) -> bool {
+        self.inner.is_systemd_native
     }
 
     /// How the previous run of this instance ended.
-    pub fn last_end(&self) -> LastEnd {
-        self.inner.last_end
+    pub fn last_exit(&self) -> LastExit {
+        self.inner.last_exit
     }
 
     /// Takes an inherited descriptor, for example the listener `tcp` or `ws`. `None`: it does not exist or was taken before. Convert it by
     /// `std::net::TcpListener::from(fd)`.
     #[must_use]
-    pub fn listener(&self, name: &str) -> Option<OwnedFd> {
+    pub fn take_listener(&self, name: &str) -> Option<OwnedFd> {
         self.inner.launch.lock().fds.take(name)
     }
 
@@ -218,14 +218,14 @@ impl Context {
     ///
     /// # Errors
     /// The process has too many open descriptors.
-    pub fn lend(&self, name: &str) -> std::io::Result<Option<TcpListener>> {
+    pub fn dup_listener(&self, name: &str) -> std::io::Result<Option<TcpListener>> {
         let launch = self.inner.launch.lock();
-        launch.fds.has(name).then(|| launch.fds.copy(name).map(TcpListener::from)).transpose()
+        launch.fds.contains(name).then(|| launch.fds.dup(name).map(TcpListener::from)).transpose()
     }
 
     /// Takes the listener of the link socket, on which other daemons of the node connect.
-    pub fn link_listener(&self) -> Option<UnixListener> {
-        self.listener("link").map(UnixListener::from)
+    pub fn take_link_listener(&self) -> Option<UnixListener> {
+        self.take_listener("link").map(UnixListener::from)
     }
 
     /// Serves `routes` on the link socket until `shutdown` completes and the calls in flight have ended.
@@ -233,22 +233,22 @@ impl Context {
     /// # Errors
     /// [`ServeError`]; also when the listener was taken before.
     pub async fn serve_link(&self, routes: Routes, shutdown: impl Future<Output = ()>) -> Result<(), ServeError> {
-        self.serve_link_beside(routes, None, shutdown).await
+        self.serve_link_with(routes, None, shutdown).await
     }
 
     /// Like [`Context::serve_link`], but also accepts connections that are not gRPC.
     ///
     /// # Errors
     /// Those of [`Context::serve_link`].
-    pub async fn serve_link_beside(
+    pub async fn serve_link_with(
         &self,
         routes: Routes,
-        beside: impl IntoIterator<Item = Beside>,
+        raw_handlers: impl IntoIterator<Item = RawHandler>,
         shutdown: impl Future<Output = ()>,
     ) -> Result<(), ServeError> {
         let missing = || ServeError::Listener(std::io::Error::other("the descriptor link was not passed or is taken"));
-        let listener = self.link_listener().ok_or_else(missing)?;
-        let options = ServeOptions { identity: Some(self.inner.identity.clone()), beside: beside.into_iter().collect() };
+        let listener = self.take_link_listener().ok_or_else(missing)?;
+        let options = ServeOptions { identity: Some(self.inner.identity.clone()), raw_handlers: raw_handlers.into_iter().collect() };
         wk_rpc::serve(listener, routes, options, shutdown).await
     }
 
@@ -257,43 +257,43 @@ impl Context {
     pub fn table(&self) -> TableWatch {
         let start = || {
             let socket = self.inner.runtime_dir.join(wk_rpc::table::NODE_SOCKET);
-            let me = self.inner.instance.to_string();
-            match self.config().cluster.has_others() {
-                true => wk_rpc::table::watch_among(socket, &me, self.incarnation(), self.began_in()),
-                false => wk_rpc::table::watch(socket, &me, self.incarnation()),
+            let instance = self.inner.instance.to_string();
+            match self.config().cluster.is_multi_node() {
+                true => wk_rpc::table::watch_in_cluster(socket, &instance, self.incarnation(), self.start_term()),
+                false => wk_rpc::table::watch(socket, &instance, self.incarnation()),
             }
         };
         self.inner.table.get_or_init(start).clone()
     }
 
     /// Creates a client of the cluster daemon, with one stream. Create one for each process and clone it.
-    pub fn cluster(&self) -> ClusterData {
-        ClusterData::connect(self.table())
+    pub fn cluster(&self) -> ClusterDataClient {
+        ClusterDataClient::connect(self.table())
     }
 
-    /// Returns the health state of a part of this daemon. The name must be in [`crate::Spec::components`].
+    /// Returns the health state of a part of this daemon. The name must be in [`crate::DaemonSpec::components`].
     ///
     /// # Panics
     /// When the name is not in that list, which is a bug.
     pub fn component(&self, name: &str) -> Component {
-        assert!(self.inner.board.knows(name), "component {name} is not in the daemon's list");
-        Component::new(Arc::clone(&self.inner.board), name)
+        assert!(self.inner.health.contains(name), "component {name} is not in the daemon's list");
+        Component::new(Arc::clone(&self.inner.health), name)
     }
 
-    /// Sets a notice for operators about a part of a ready daemon, shown by `wkctl status`. `serves` tells whether the part works.
-    pub fn set_notice(&self, component: &str, serves: bool, text: Option<String>) {
-        self.inner.board.set_notice(component, serves, text);
-        self.say_status();
+    /// Sets a message for operators about a part of a ready daemon, shown by `wkctl status`. `is_serving` tells whether the part works.
+    pub fn set_component_status(&self, component: &str, is_serving: bool, text: Option<String>) {
+        self.inner.health.set_component_status(component, is_serving, text);
+        self.publish_status();
     }
 
     /// Sets the function that reads external files again when an operator asks for it. Only the first call has an effect.
-    pub fn set_reread(&self, reread: impl Fn() + Send + Sync + 'static) {
-        drop(self.inner.reread.set(Box::new(reread)));
+    pub fn set_reload_hook(&self, hook: impl Fn() + Send + Sync + 'static) {
+        drop(self.inner.reload_hook.set(Box::new(hook)));
     }
 
-    pub(crate) fn reread(&self) {
-        if let Some(reread) = self.inner.reread.get() {
-            reread();
+    pub(crate) fn run_reload_hook(&self) {
+        if let Some(hook) = self.inner.reload_hook.get() {
+            hook();
         }
     }
 
@@ -302,7 +302,7 @@ impl Context {
     /// # Cancel safety
     /// Cancelling loses nothing.
     pub async fn activated(&self) {
-        self.inner.activate.seen().await;
+        self.inner.activate.wait_requested().await;
     }
 
     /// Completes when all required daemons are Ready and clients are admitted. Without a supervisor it completes at once.
@@ -310,7 +310,7 @@ impl Context {
     /// # Cancel safety
     /// Cancelling loses nothing.
     pub async fn admitted(&self) {
-        self.inner.admit.seen().await;
+        self.inner.admit.wait_requested().await;
     }
 
     /// Registers a handler of `Activate`. The call is answered after [`Hook::done`].
@@ -329,38 +329,45 @@ impl Context {
     }
 
     /// True after a quiesce was requested.
-    pub fn quiescing(&self) -> bool {
-        self.inner.quiesce.requested()
+    pub fn is_quiescing(&self) -> bool {
+        self.inner.quiesce.is_requested()
     }
 
     /// Sets the function that counts the items in flight. It is called for each `InFlight` request, so it must be fast. Only the first call has an
     /// effect.
     pub fn set_in_flight_source(&self, source: impl Fn() -> InFlight + Send + Sync + 'static) {
-        drop(self.inner.in_flight.set(Box::new(source)));
+        drop(self.inner.in_flight_source.set(Box::new(source)));
     }
 
     /// Sets the mechanism that `wkctl status` shows. Call this before the activation is done. Only the first call has an effect.
-    pub fn set_means(&self, means: Means) {
-        drop(self.inner.means.set(means));
+    pub fn set_mechanism(&self, mechanism: Mechanism) {
+        drop(self.inner.mechanism.set(mechanism));
     }
 
-    pub(crate) fn means(&self) -> ActivateReply {
-        let Means { by, why } = self.inner.means.get().cloned().unwrap_or_default();
-        let (exchange, exchange_text) = self.inner.exchanged.lock().clone();
-        let hands_over = self.inner.passage.named.lock().is_some();
-        let lasting = if hands_over { lasting(self.config(), self.instance().daemon) } else { Vec::new() };
-        ActivateReply { means: by, means_why: why, exchange, exchange_text, hands_over, lasting }
+    pub(crate) fn activate_reply(&self) -> ActivateReply {
+        let Mechanism { name, fallback_reason } = self.inner.mechanism.get().cloned().unwrap_or_default();
+        let (reexec_number, reexec_result) = self.inner.last_reexec.lock().clone();
+        let supports_reexec = self.inner.reexec_state.named_fds.lock().is_some();
+        let fixed_settings = if supports_reexec { fixed_settings(self.config(), self.instance().daemon) } else { Vec::new() };
+        ActivateReply {
+            means: name,
+            means_why: fallback_reason,
+            exchange: reexec_number,
+            exchange_text: reexec_result,
+            hands_over: supports_reexec,
+            lasting: fixed_settings,
+        }
     }
 
     /// Sets a liveness check for a daemon that works on its own threads. The future from `source` must complete only when all threads have answered.
     /// `wk.live` and the keep-alives to systemd wait for it. Only the first call has an effect.
-    pub fn set_live_source<F: Future<Output = ()> + Send + 'static>(&self, source: impl Fn() -> F + Send + Sync + 'static) {
-        self.inner.board.set_live_source(Box::new(move || Box::pin(source())));
+    pub fn set_liveness_check<F: Future<Output = ()> + Send + 'static>(&self, source: impl Fn() -> F + Send + Sync + 'static) {
+        self.inner.health.set_liveness_check(Box::new(move || Box::pin(source())));
     }
 
     /// Number of items in flight; zeros without a source.
     pub fn in_flight(&self) -> InFlight {
-        self.inner.in_flight.get().map(|count| count()).unwrap_or_default()
+        self.inner.in_flight_source.get().map(|count| count()).unwrap_or_default()
     }
 
     /// Task tracker of this process. Tasks that are spawned through it are joined after the service function has returned.
@@ -395,40 +402,40 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn readiness_is_said_once_and_taken_back_by_the_drain() {
+    async fn drain_clears_readiness_for_good() {
         let dir = tempfile::tempdir().unwrap();
         let context = context(dir.path());
         assert_eq!(context.phase(), Phase::Starting);
-        assert!(!context.inner.board.serves(READY));
-        context.ready();
-        assert!(context.inner.board.serves(READY));
+        assert!(!context.inner.health.is_serving(READY));
+        context.set_ready();
+        assert!(context.inner.health.is_serving(READY));
         assert!(context.drain_deadline().is_none());
         context.begin_drain();
         let deadline = context.drain_deadline();
         context.begin_drain();
-        context.ready();
-        assert!(context.shutdown_token().is_cancelled() && !context.inner.board.serves(READY));
+        context.set_ready();
+        assert!(context.shutdown_token().is_cancelled() && !context.inner.health.is_serving(READY));
         assert_eq!((context.phase(), context.drain_deadline()), (Phase::Draining, deadline));
     }
 
     #[tokio::test]
-    async fn descriptors_have_one_owner_and_in_flight_is_asked_each_time() {
+    async fn context_exposes_fds_in_flight_and_components() {
         let dir = tempfile::tempdir().unwrap();
         let context = context(dir.path());
-        assert!(context.link_listener().is_some() && context.link_listener().is_none());
-        assert!(context.listener("tcp").is_none());
+        assert!(context.take_link_listener().is_some() && context.take_link_listener().is_none());
+        assert!(context.take_listener("tcp").is_none());
         assert_eq!(context.in_flight(), InFlight::default());
         context.set_in_flight_source(|| InFlight { unsettled: 3, ..InFlight::default() });
         assert_eq!(context.in_flight().unsettled, 3);
-        context.component("wk.api.http").serving();
-        let shown = || context.inner.board.components().into_iter().map(|c| (c.name, c.serving, c.why)).collect::<Vec<_>>();
-        assert_eq!(shown(), [("wk.api.http".to_owned(), true, String::new())]);
-        context.set_trouble("wk.api.http", Some("a disk is full".into()));
-        assert_eq!(shown(), [("wk.api.http".to_owned(), false, "a disk is full".to_owned())]);
-        context.set_notice("wk.api.http", true, Some("a disk is nearly full".into()));
-        assert_eq!(shown(), [("wk.api.http".to_owned(), true, "a disk is nearly full".to_owned())]);
-        context.set_trouble("wk.api.http", None);
-        assert_eq!(shown(), [("wk.api.http".to_owned(), true, String::new())]);
+        context.component("wk.api.http").set_serving();
+        let components = || context.inner.health.components().into_iter().map(|c| (c.name, c.serving, c.why)).collect::<Vec<_>>();
+        assert_eq!(components(), [("wk.api.http".to_owned(), true, String::new())]);
+        context.set_problem("wk.api.http", Some("a disk is full".into()));
+        assert_eq!(components(), [("wk.api.http".to_owned(), false, "a disk is full".to_owned())]);
+        context.set_component_status("wk.api.http", true, Some("a disk is nearly full".into()));
+        assert_eq!(components(), [("wk.api.http".to_owned(), true, "a disk is nearly full".to_owned())]);
+        context.set_problem("wk.api.http", None);
+        assert_eq!(components(), [("wk.api.http".to_owned(), true, String::new())]);
         context.activate_and_admit().await;
         context.activated().await;
         context.admitted().await;

@@ -21,7 +21,7 @@ impl Failure {
 
     /// Returns the cause and all causes below it, joined by `: `.
     #[must_use]
-    pub fn chain(&self) -> String {
+    pub fn error_chain(&self) -> String {
         let mut text = self.source.to_string();
         let mut next = self.source.source();
         while let Some(error) = next {
@@ -35,7 +35,7 @@ impl Failure {
 
 impl fmt::Debug for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}: {}", self.exit, self.chain())
+        write!(f, "{:?}: {}", self.exit, self.error_chain())
     }
 }
 

@@ -25,7 +25,7 @@ const SEALED_BYTES_MAX: usize = 4 << 20;
 pub enum FdError {
     /// The number and the names do not match, a name is empty or occurs twice, or there are too many.
     #[error("descriptor names {names:?} do not fit the count {count:?}")]
-    Names {
+    BadNames {
         /// Names as passed.
         names: String,
         /// Number as passed.
@@ -44,7 +44,7 @@ pub enum FdError {
     },
     /// The descriptors were taken before. Each one has a single owner.
     #[error("passed descriptors were taken twice")]
-    Twice,
+    AlreadyTaken,
     /// The memfd of the configuration is not sealed against writing.
     #[error("descriptor {0} is not sealed")]
     NotSealed(String),
@@ -53,7 +53,7 @@ pub enum FdError {
     Read(#[source] io::Error),
     /// The configuration is too large or not UTF-8.
     #[error("sealed text is too large or not UTF-8")]
-    Text,
+    BadText,
 }
 
 /// Owned descriptors by name.
@@ -69,8 +69,8 @@ impl NamedFds {
     /// # Errors
     /// [`FdError`]. Then no descriptor is taken.
     pub fn inherit(count: &str, names: &str) -> Result<Self, FdError> {
-        let (named, others) = Self::inherit_all(count, names)?;
-        others.close();
+        let (named, unnamed) = Self::inherit_all(count, names)?;
+        unnamed.close();
         Ok(named)
     }
 
@@ -78,24 +78,24 @@ impl NamedFds {
     ///
     /// # Errors
     /// Those of [`NamedFds::inherit`].
-    pub fn inherit_all(count: &str, names: &str) -> Result<(Self, OtherFds), FdError> {
-        let list = parse(count, names)?;
+    pub fn inherit_all(count: &str, names: &str) -> Result<(Self, UnnamedFds), FdError> {
+        let list = parse_names(count, names)?;
         static TAKEN: AtomicBool = AtomicBool::new(false);
         if TAKEN.swap(true, Ordering::SeqCst) {
-            return Err(FdError::Twice);
+            return Err(FdError::AlreadyTaken);
         }
-        let numbers = || (FIRST_FD..).zip(&list);
-        for (fd, name) in numbers() {
+        let numbered = || (FIRST_FD..).zip(&list);
+        for (fd, name) in numbered() {
             set_cloexec(fd).map_err(|source| FdError::NotOpen { fd, name: name.clone(), source })?;
         }
         // SAFETY: `set_cloexec` has just shown that the descriptor is open.
         // The launch contract gives this process its ownership, and `TAKEN` prevents a second owner.
-        let fds = numbers().map(|(fd, name)| (name.clone(), unsafe { OwnedFd::from_raw_fd(fd) })).collect();
-        Ok((Self { fds }, OtherFds(())))
+        let fds = numbered().map(|(fd, name)| (name.clone(), unsafe { OwnedFd::from_raw_fd(fd) })).collect();
+        Ok((Self { fds }, UnnamedFds(())))
     }
 
     /// Duplicates all descriptors.
-    pub(crate) fn copies(&self) -> io::Result<Self> {
+    pub(crate) fn try_clone(&self) -> io::Result<Self> {
         let fds = self.fds.iter().map(|(name, fd)| Ok((name.clone(), fd.try_clone()?))).collect::<io::Result<_>>()?;
         Ok(Self { fds })
     }
@@ -104,20 +104,20 @@ impl NamedFds {
     ///
     /// # Errors
     /// The name does not exist, or the process has too many open descriptors.
-    pub fn copy(&self, name: &str) -> io::Result<OwnedFd> {
+    pub fn dup(&self, name: &str) -> io::Result<OwnedFd> {
         self.fds.get(name).ok_or_else(|| io::Error::other(format!("there is no descriptor {name}")))?.try_clone()
     }
 
     /// Sets whether the descriptors stay open when this process executes another program.
-    pub(crate) fn stay_open(&self, stay: bool) -> io::Result<()> {
-        let flags = if stay { FdFlags::empty() } else { FdFlags::CLOEXEC };
+    pub(crate) fn set_inheritable(&self, inheritable: bool) -> io::Result<()> {
+        let flags = if inheritable { FdFlags::empty() } else { FdFlags::CLOEXEC };
         self.fds.values().try_for_each(|fd| Ok(rustix::io::fcntl_setfd(fd, flags)?))
     }
 
-    /// Makes the named descriptor refer to the file of `by`. Its number does not change.
-    pub(crate) fn replace(&mut self, name: &str, by: &OwnedFd) -> io::Result<()> {
+    /// Makes the named descriptor refer to the file of `replacement`. Its number does not change.
+    pub(crate) fn replace(&mut self, name: &str, replacement: &OwnedFd) -> io::Result<()> {
         let fd = self.fds.get_mut(name).ok_or_else(|| io::Error::other(format!("there is no descriptor {name}")))?;
-        Ok(rustix::io::dup2(by, fd)?)
+        Ok(rustix::io::dup2(replacement, fd)?)
     }
 
     /// Adds a descriptor. An existing one with the same name is closed.
@@ -136,7 +136,7 @@ impl NamedFds {
     }
 
     /// True when there is a descriptor with this name.
-    pub fn has(&self, name: &str) -> bool {
+    pub fn contains(&self, name: &str) -> bool {
         self.fds.contains_key(name)
     }
 }
@@ -144,33 +144,33 @@ impl NamedFds {
 /// Inherited descriptors that have no name in the launch contract. They are recognised by their missing close-on-exec flag, which all other
 /// descriptors have. This avoids passing a list, whose cost would grow with the number of clients.
 #[derive(Debug)]
-pub struct OtherFds(());
+pub struct UnnamedFds(());
 
-impl OtherFds {
-    pub(crate) fn has(&self, number: RawFd) -> bool {
-        number > 2 && flags(number) == Some(FdFlag::empty())
+impl UnnamedFds {
+    pub(crate) fn contains(&self, fd: RawFd) -> bool {
+        fd > 2 && flags(fd) == Some(FdFlag::empty())
     }
 
     /// Takes a descriptor. It is closed at the next exec, unless the caller changes that.
-    pub fn take(&mut self, number: RawFd) -> Option<OwnedFd> {
-        if !self.has(number) || set_cloexec(number).is_err() {
+    pub fn take(&mut self, fd: RawFd) -> Option<OwnedFd> {
+        if !self.contains(fd) || set_cloexec(fd).is_err() {
             return None;
         }
         // SAFETY: the number is open and had no close-on-exec flag, unlike all descriptors that this program has opened or taken. So it has no owner.
         // Now it has the flag, so no second owner can be created.
-        Some(unsafe { OwnedFd::from_raw_fd(number) })
+        Some(unsafe { OwnedFd::from_raw_fd(fd) })
     }
 
     /// Closes all remaining inherited descriptors. If /proc is not mounted, they stay open.
     pub fn close(mut self) {
         let Ok(dir) = fs::read_dir("/proc/self/fd") else { return };
         let open: Vec<RawFd> = dir.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()).collect();
-        open.into_iter().for_each(|number| drop(self.take(number)));
+        open.into_iter().for_each(|fd| drop(self.take(fd)));
     }
 }
 
 /// Creates a sealed (read-only) memfd with this text.
-pub(crate) fn sealed(text: &str) -> io::Result<OwnedFd> {
+pub(crate) fn sealed_memfd(text: &str) -> io::Result<OwnedFd> {
     let mut file = File::from(rustix::fs::memfd_create("wk-config", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?);
     file.write_all(text.as_bytes())?;
     rustix::fs::fcntl_add_seals(&file, SealFlags::SEAL | SealFlags::SHRINK | SealFlags::GROW | SealFlags::WRITE)?;
@@ -181,17 +181,17 @@ pub(crate) fn sealed(text: &str) -> io::Result<OwnedFd> {
 ///
 /// # Errors
 /// [`FdError`] when it is not sealed against writes, too large or not UTF-8.
-pub fn sealed_text(fd: OwnedFd, name: &str) -> Result<String, FdError> {
+pub fn read_sealed(fd: OwnedFd, name: &str) -> Result<String, FdError> {
     let seals = fcntl(&fd, FcntlArg::F_GET_SEALS).map_err(|_| FdError::NotSealed(name.to_owned()))?;
     if !SealFlag::from_bits_truncate(seals).contains(SealFlag::F_SEAL_WRITE) {
         return Err(FdError::NotSealed(name.to_owned()));
     }
     let file = File::from(fd);
     let size = file.metadata().map_err(FdError::Read)?.len();
-    let size = usize::try_from(size).ok().filter(|s| *s <= SEALED_BYTES_MAX).ok_or(FdError::Text)?;
+    let size = usize::try_from(size).ok().filter(|s| *s <= SEALED_BYTES_MAX).ok_or(FdError::BadText)?;
     let mut bytes = vec![0; size];
     file.read_exact_at(&mut bytes, 0).map_err(FdError::Read)?;
-    String::from_utf8(bytes).map_err(|_| FdError::Text)
+    String::from_utf8(bytes).map_err(|_| FdError::BadText)
 }
 
 fn local_port(fd: &OwnedFd) -> Option<u16> {
@@ -199,13 +199,13 @@ fn local_port(fd: &OwnedFd) -> Option<u16> {
     addr.as_sockaddr_in().map(SockaddrIn::port).or_else(|| addr.as_sockaddr_in6().map(SockaddrIn6::port))
 }
 
-fn parse(count: &str, names: &str) -> Result<Vec<String>, FdError> {
-    let bad = || FdError::Names { names: names.to_owned(), count: count.to_owned() };
+fn parse_names(count: &str, names: &str) -> Result<Vec<String>, FdError> {
+    let error = || FdError::BadNames { names: names.to_owned(), count: count.to_owned() };
     let list: Vec<String> = if names.is_empty() { Vec::new() } else { names.split(':').map(str::to_owned).collect() };
     let distinct: BTreeSet<&String> = list.iter().collect();
-    let count: usize = count.parse().map_err(|_| bad())?;
+    let count: usize = count.parse().map_err(|_| error())?;
     if count != list.len() || count > FDS_MAX || distinct.len() != count || list.iter().any(String::is_empty) {
-        return Err(bad());
+        return Err(error());
     }
     Ok(list)
 }
@@ -225,7 +225,7 @@ fn flags(fd: RawFd) -> Option<FdFlag> {
 
 impl NamedFds {
     /// Name and number of each descriptor.
-    pub fn numbers(&self) -> Vec<(&str, RawFd)> {
+    pub fn raw_fds(&self) -> Vec<(&str, RawFd)> {
         self.fds.iter().map(|(n, fd)| (n.as_str(), fd.as_raw_fd())).collect()
     }
 }
@@ -235,17 +235,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_must_fit_the_count() {
-        assert_eq!(parse("2", "a:b").unwrap(), ["a", "b"]);
-        assert_eq!(parse("0", "").unwrap().len(), 0);
+    fn names_must_match_the_count() {
+        assert_eq!(parse_names("2", "a:b").unwrap(), ["a", "b"]);
+        assert_eq!(parse_names("0", "").unwrap().len(), 0);
         for (count, names) in [("1", "a:b"), ("2", "a:a"), ("x", "a"), ("2", "a:"), ("-1", "")] {
-            assert!(parse(count, names).is_err(), "{count} {names}");
+            assert!(parse_names(count, names).is_err(), "{count} {names}");
         }
-        assert!(parse("65", &vec!["n"; 65].join(":")).is_err());
+        assert!(parse_names("65", &vec!["n"; 65].join(":")).is_err());
     }
 
     #[test]
-    fn only_sealed_text_is_read() {
+    fn reads_only_sealed_memfd() {
         use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
         use std::io::Write;
         let memfd = |seal: bool| {
@@ -257,7 +257,7 @@ mod tests {
             }
             OwnedFd::from(file)
         };
-        assert_eq!(sealed_text(memfd(true), "config").unwrap(), "hello");
-        assert!(matches!(sealed_text(memfd(false), "config"), Err(FdError::NotSealed(_))));
+        assert_eq!(read_sealed(memfd(true), "config").unwrap(), "hello");
+        assert!(matches!(read_sealed(memfd(false), "config"), Err(FdError::NotSealed(_))));
     }
 }

@@ -22,121 +22,121 @@ pub(crate) const LIVE: &str = "wk.live";
 /// Reports `SERVING` while items are still in flight during a drain.
 pub(crate) const DRAIN: &str = "wk.drain";
 /// State of the whole server, for external tools; the same as [`READY`].
-const WHOLE: &str = "";
+const OVERALL: &str = "";
 
 /// Creates a future that completes when all threads of the daemon have answered.
-type LiveSource = Box<dyn Fn() -> Pin<Box<dyn Future<Output = ()> + Send>> + Send + Sync>;
+type LivenessCheck = Box<dyn Fn() -> Pin<Box<dyn Future<Output = ()> + Send>> + Send + Sync>;
 
 /// All health names with their state.
-pub(crate) struct Board {
-    names: BTreeMap<String, watch::Sender<bool>>,
-    live: OnceLock<LiveSource>,
-    /// Notices for operators about components of a ready daemon, such as the reason why one does not serve.
-    notices: Mutex<BTreeMap<String, String>>,
+pub(crate) struct HealthRegistry {
+    states: BTreeMap<String, watch::Sender<bool>>,
+    liveness_check: OnceLock<LivenessCheck>,
+    /// Messages for operators about components of a ready daemon, such as the reason why one does not serve.
+    messages: Mutex<BTreeMap<String, String>>,
     /// External condition that the start waits for; empty: none.
-    waits: watch::Sender<String>,
+    waiting_for: watch::Sender<String>,
 }
 
-impl fmt::Debug for Board {
+impl fmt::Debug for HealthRegistry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Board").field("names", &self.names).finish_non_exhaustive()
+        f.debug_struct("HealthRegistry").field("states", &self.states).finish_non_exhaustive()
     }
 }
 
-impl Board {
+impl HealthRegistry {
     /// Registers the common names and `components`. All except [`LIVE`] begin as not serving.
     pub(crate) fn new(components: &[&str]) -> Self {
-        let common = [WHOLE, READY, LIVE, DRAIN];
-        let names = common.iter().chain(components).map(|n| ((*n).to_owned(), watch::channel(*n == LIVE).0)).collect();
-        Self { names, live: OnceLock::new(), notices: Mutex::default(), waits: watch::Sender::default() }
+        let common = [OVERALL, READY, LIVE, DRAIN];
+        let states = common.iter().chain(components).map(|n| ((*n).to_owned(), watch::channel(*n == LIVE).0)).collect();
+        Self { states, liveness_check: OnceLock::new(), messages: Mutex::default(), waiting_for: watch::Sender::default() }
     }
 
     /// Adds a check to [`LIVE`]. Only the first call has an effect.
-    pub(crate) fn set_live_source(&self, source: LiveSource) {
-        drop(self.live.set(source));
+    pub(crate) fn set_liveness_check(&self, check: LivenessCheck) {
+        drop(self.liveness_check.set(check));
     }
 
-    /// Completes when all threads of the daemon have answered, so never while one hangs. Without a live source it completes at once.
-    pub(crate) async fn alive(&self) {
-        if let Some(source) = self.live.get() {
-            source().await;
+    /// Completes when all threads of the daemon have answered, so never while one hangs. Without a liveness check it completes at once.
+    pub(crate) async fn wait_alive(&self) {
+        if let Some(check) = self.liveness_check.get() {
+            check().await;
         }
     }
 
     /// Sets the state of a name. Returns true if it has changed; only then watchers are notified.
     pub(crate) fn set(&self, name: &str, serving: bool) -> bool {
-        let changed = self.names.get(name).is_some_and(|state| state.send_if_modified(|s| std::mem::replace(s, serving) != serving));
+        let changed = self.states.get(name).is_some_and(|state| state.send_if_modified(|s| std::mem::replace(s, serving) != serving));
         if name == READY {
-            self.set(WHOLE, serving);
+            self.set(OVERALL, serving);
         }
         changed
     }
 
     /// Returns the state of a name; false for an unknown one.
     #[cfg(test)]
-    pub(crate) fn serves(&self, name: &str) -> bool {
-        self.names.get(name).is_some_and(|s| *s.borrow())
+    pub(crate) fn is_serving(&self, name: &str) -> bool {
+        self.states.get(name).is_some_and(|s| *s.borrow())
     }
 
-    pub(crate) fn knows(&self, name: &str) -> bool {
-        self.names.contains_key(name)
+    pub(crate) fn contains(&self, name: &str) -> bool {
+        self.states.contains_key(name)
     }
 
     /// Returns the components of the daemon, without the common names.
     pub(crate) fn components(&self) -> Vec<pb::Component> {
-        let own = |n: &str| ![WHOLE, READY, LIVE, DRAIN].contains(&n);
-        let notices = self.notices.lock();
+        let is_component = |n: &str| ![OVERALL, READY, LIVE, DRAIN].contains(&n);
+        let messages = self.messages.lock();
         let component = |name: &String, serving: &watch::Sender<bool>| {
-            let why = notices.get(name).cloned().unwrap_or_default();
-            pb::Component { name: name.clone(), serving: *serving.borrow(), why }
+            let reason = messages.get(name).cloned().unwrap_or_default();
+            pb::Component { name: name.clone(), serving: *serving.borrow(), why: reason }
         };
-        self.names.iter().filter(|(n, _)| own(n)).map(|(name, serving)| component(name, serving)).collect()
+        self.states.iter().filter(|(n, _)| is_component(n)).map(|(name, serving)| component(name, serving)).collect()
     }
 
-    /// Sets the state of a component and its notice.
-    pub(crate) fn set_notice(&self, name: &str, serves: bool, text: Option<String>) {
-        self.set(name, serves);
-        let mut notices = self.notices.lock();
+    /// Sets the state of a component and its message.
+    pub(crate) fn set_component_status(&self, name: &str, is_serving: bool, text: Option<String>) {
+        self.set(name, is_serving);
+        let mut messages = self.messages.lock();
         match text {
-            Some(text) => drop(notices.insert(name.to_owned(), text)),
-            None => drop(notices.remove(name)),
+            Some(text) => drop(messages.insert(name.to_owned(), text)),
+            None => drop(messages.remove(name)),
         }
     }
 
-    /// Returns the first notice.
-    pub(crate) fn notice(&self) -> Option<String> {
-        self.notices.lock().values().next().cloned()
+    /// Returns the first message.
+    pub(crate) fn first_message(&self) -> Option<String> {
+        self.messages.lock().values().next().cloned()
     }
 
     /// Sets the external condition that the start waits for.
-    pub(crate) fn set_waits(&self, why: &str) {
-        self.waits.send_if_modified(|said| {
-            let news = said != why;
-            why.clone_into(said);
-            news
+    pub(crate) fn set_waiting_for(&self, reason: &str) {
+        self.waiting_for.send_if_modified(|current| {
+            let changed = current != reason;
+            reason.clone_into(current);
+            changed
         });
     }
 
     /// Waits until the condition differs from `known`, and returns it.
-    pub(crate) async fn waits(&self, known: &str) -> String {
-        // The sender belongs to this board, so waiting cannot fail.
-        self.waits.subscribe().wait_for(|why| why != known).await.map(|why| why.clone()).unwrap_or_default()
+    pub(crate) async fn waiting_for(&self, known: &str) -> String {
+        // The sender belongs to this registry, so waiting cannot fail.
+        self.waiting_for.subscribe().wait_for(|reason| reason != known).await.map(|reason| reason.clone()).unwrap_or_default()
     }
 
     /// Watches the readiness.
-    pub(crate) fn ready(&self) -> watch::Receiver<bool> {
-        self.get(READY).unwrap_or_else(|| watch::channel(false).1)
+    pub(crate) fn watch_ready(&self) -> watch::Receiver<bool> {
+        self.subscribe(READY).unwrap_or_else(|| watch::channel(false).1)
     }
 
-    fn get(&self, name: &str) -> Option<watch::Receiver<bool>> {
-        self.names.get(name).map(watch::Sender::subscribe)
+    fn subscribe(&self, name: &str) -> Option<watch::Receiver<bool>> {
+        self.states.get(name).map(watch::Sender::subscribe)
     }
 }
 
 /// Health state of a part of the daemon, shown by `wkctl status --deep`. It begins as not serving.
 #[derive(Clone)]
 pub struct Component {
-    board: Arc<Board>,
+    registry: Arc<HealthRegistry>,
     name: Arc<str>,
 }
 
@@ -147,54 +147,54 @@ impl fmt::Debug for Component {
 }
 
 impl Component {
-    pub(crate) fn new(board: Arc<Board>, name: &str) -> Self {
-        Self { board, name: name.into() }
+    pub(crate) fn new(registry: Arc<HealthRegistry>, name: &str) -> Self {
+        Self { registry, name: name.into() }
     }
 
     /// Reports that the part works. A change is logged.
-    pub fn serving(&self) {
-        if self.board.set(&self.name, true) {
+    pub fn set_serving(&self) {
+        if self.registry.set(&self.name, true) {
             tracing::info!(component = &*self.name, "component serving");
         }
     }
 
     /// Reports that the part does not work.
-    pub fn not_serving(&self) {
-        self.board.set(&self.name, false);
+    pub fn set_not_serving(&self) {
+        self.registry.set(&self.name, false);
     }
 }
 
 /// gRPC interface of the health names.
-pub(crate) struct HealthService(pub(crate) Arc<Board>);
+pub(crate) struct HealthService(pub(crate) Arc<HealthRegistry>);
 
-fn answer(serving: bool) -> HealthCheckResponse {
+fn to_response(serving: bool) -> HealthCheckResponse {
     let status = if serving { ServingStatus::Serving } else { ServingStatus::NotServing };
     HealthCheckResponse { status: status.into() }
 }
 
 /// Reply to a watch of an unknown name. The call stays open, as the health protocol requires, although no name is added later.
-fn unknown() -> impl Stream<Item = Result<HealthCheckResponse, Status>> {
-    let said = HealthCheckResponse { status: ServingStatus::ServiceUnknown.into() };
-    stream::once(async move { Ok(said) }).chain(stream::pending())
+fn unknown_service_stream() -> impl Stream<Item = Result<HealthCheckResponse, Status>> {
+    let response = HealthCheckResponse { status: ServingStatus::ServiceUnknown.into() };
+    stream::once(async move { Ok(response) }).chain(stream::pending())
 }
 
 #[tonic::async_trait]
 impl Health for HealthService {
     async fn check(&self, request: Request<HealthCheckRequest>) -> Result<Response<HealthCheckResponse>, Status> {
-        let state = self.0.get(&request.get_ref().service).ok_or_else(|| Status::not_found("unknown health name"))?;
+        let state = self.0.subscribe(&request.get_ref().service).ok_or_else(|| Status::not_found("unknown health name"))?;
         if request.get_ref().service == LIVE {
-            self.0.alive().await;
+            self.0.wait_alive().await;
         }
         let serving = *state.borrow();
-        Ok(Response::new(answer(serving)))
+        Ok(Response::new(to_response(serving)))
     }
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<HealthCheckResponse, Status>> + Send>>;
 
     async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        Ok(Response::new(match self.0.get(&request.get_ref().service) {
-            Some(state) => Box::pin(WatchStream::new(state).map(|s| Ok(answer(s)))),
-            None => Box::pin(unknown()),
+        Ok(Response::new(match self.0.subscribe(&request.get_ref().service) {
+            Some(state) => Box::pin(WatchStream::new(state).map(|s| Ok(to_response(s)))),
+            None => Box::pin(unknown_service_stream()),
         }))
     }
 }
@@ -206,27 +206,27 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_daemon_whose_threads_do_not_answer_does_not_live() {
-        let ask = |board: &Arc<Board>, name: &str| {
-            let (service, request) = (HealthService(board.clone()), HealthCheckRequest { service: name.into() });
+    async fn liveness_check_blocks_while_threads_hang() {
+        let check = |registry: &Arc<HealthRegistry>, name: &str| {
+            let (service, request) = (HealthService(registry.clone()), HealthCheckRequest { service: name.into() });
             async move { tokio::time::timeout(Duration::from_secs(2), service.check(Request::new(request))).await }
         };
         let serving = ServingStatus::Serving as i32;
-        let board = Arc::new(Board::new(&[]));
-        assert_eq!(ask(&board, LIVE).await.unwrap().unwrap().get_ref().status, serving);
-        let (tell, told) = watch::channel(false);
-        board.set_live_source(Box::new(move || {
-            let mut told = told.clone();
-            Box::pin(async move { drop(told.wait_for(|t| *t).await) })
+        let registry = Arc::new(HealthRegistry::new(&[]));
+        assert_eq!(check(&registry, LIVE).await.unwrap().unwrap().get_ref().status, serving);
+        let (alive_tx, alive_rx) = watch::channel(false);
+        registry.set_liveness_check(Box::new(move || {
+            let mut alive_rx = alive_rx.clone();
+            Box::pin(async move { drop(alive_rx.wait_for(|t| *t).await) })
         }));
-        assert!(ask(&board, LIVE).await.is_err() && ask(&board, READY).await.is_ok());
-        tell.send_replace(true);
-        assert_eq!(ask(&board, LIVE).await.unwrap().unwrap().get_ref().status, serving);
+        assert!(check(&registry, LIVE).await.is_err() && check(&registry, READY).await.is_ok());
+        alive_tx.send_replace(true);
+        assert_eq!(check(&registry, LIVE).await.unwrap().unwrap().get_ref().status, serving);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_watch_of_an_unknown_name_says_so_and_stays_open() {
-        let service = HealthService(Arc::new(Board::new(&[])));
+    async fn watch_of_unknown_service_stays_open() {
+        let service = HealthService(Arc::new(HealthRegistry::new(&[])));
         let request = || Request::new(HealthCheckRequest { service: "wk.none".into() });
         let mut watch = service.watch(request()).await.unwrap().into_inner();
         assert_eq!(watch.next().await.unwrap().unwrap().status(), ServingStatus::ServiceUnknown);

@@ -16,7 +16,7 @@ struct State {
     requested: bool,
     deadline: Option<Instant>,
     /// Number of handlers that have not acknowledged the request.
-    waiting: usize,
+    pending_handlers: usize,
 }
 
 impl Default for HookState {
@@ -34,21 +34,21 @@ impl HookState {
         });
         let mut state = self.state.subscribe();
         // The sender lives as long as `self`, so the wait ends only by its condition.
-        drop(state.wait_for(|s| s.waiting == 0).await);
+        drop(state.wait_for(|s| s.pending_handlers == 0).await);
     }
 
-    pub(crate) fn requested(&self) -> bool {
+    pub(crate) fn is_requested(&self) -> bool {
         self.state.borrow().requested
     }
 
     /// Completes when the request was made. The caller does not have to acknowledge it.
-    pub(crate) async fn seen(&self) {
+    pub(crate) async fn wait_requested(&self) {
         let mut state = self.state.subscribe();
         drop(state.wait_for(|s| s.requested).await);
     }
 }
 
-/// Handler of one kind of request. The supervisor gets its answer when every handler has called [`Hook::done`] or was dropped.
+/// Handler of one kind of request. The supervisor gets its response when every handler has called [`Hook::done`] or was dropped.
 #[derive(Debug)]
 pub struct Hook {
     hook: Arc<HookState>,
@@ -57,7 +57,7 @@ pub struct Hook {
 
 impl Hook {
     pub(crate) fn register(hook: Arc<HookState>) -> Self {
-        hook.state.send_modify(|s| s.waiting += 1);
+        hook.state.send_modify(|s| s.pending_handlers += 1);
         Self { hook, done: false }
     }
 
@@ -70,14 +70,14 @@ impl Hook {
         if self.done {
             std::future::pending::<()>().await;
         }
-        self.hook.seen().await;
+        self.hook.wait_requested().await;
         self.hook.state.borrow().deadline
     }
 
     /// Acknowledges that the request is done.
     pub fn done(&mut self) {
         if !std::mem::replace(&mut self.done, true) {
-            self.hook.state.send_modify(|s| s.waiting -= 1);
+            self.hook.state.send_modify(|s| s.pending_handlers -= 1);
         }
     }
 }
@@ -93,20 +93,20 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_answer_waits_for_every_handler() {
+    async fn request_waits_for_every_handler() {
         let state = Arc::new(HookState::default());
         let (mut a, b) = (Hook::register(Arc::clone(&state)), Hook::register(Arc::clone(&state)));
-        let asking = tokio::spawn({
+        let request = tokio::spawn({
             let state = Arc::clone(&state);
             async move { state.request(None).await }
         });
         a.requested().await;
-        assert!(!asking.is_finished());
+        assert!(!request.is_finished());
         a.done();
         tokio::task::yield_now().await;
-        assert!(!asking.is_finished());
+        assert!(!request.is_finished());
         drop(b);
-        asking.await.unwrap();
+        request.await.unwrap();
         // A repeated request is answered at once.
         state.request(None).await;
     }

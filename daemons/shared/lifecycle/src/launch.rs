@@ -11,14 +11,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::unistd::Uid;
-use wk_config::{Config, ConfigError, Env, Inputs, JsonError, Loaded, Problem, RuntimeError};
+use wk_config::{Config, ConfigError, Env, Inputs, JsonError, LoadedConfig, Problem, RuntimeError};
 use wk_types::{Daemon, Incarnation, InstanceName};
 
 use crate::args::Args;
 use crate::exit::Exit;
-use crate::fd::{FdError, NamedFds, sealed_text};
-use crate::last_end::LastEnd;
-use crate::reexec::{Handed, Passage};
+use crate::fd::{FdError, NamedFds, read_sealed};
+use crate::last_exit::LastExit;
+use crate::reexec::{Handover, ReexecState};
 
 /// Default stop timeout of a daemon. The cluster daemon has 30 s, the gateway 45 s.
 pub const STOP_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
@@ -30,17 +30,17 @@ pub fn stop_timeout(config: &Config, daemon: Daemon) -> Duration {
         Daemon::Gateway => Duration::from_secs(45),
         _ => STOP_TIMEOUT_DEFAULT,
     };
-    config.supervisor.daemons.of(daemon).stop_timeout.unwrap_or(default)
+    config.supervisor.daemons.policy(daemon).stop_timeout.unwrap_or(default)
 }
 
 /// Default time that the cluster daemon gets at shutdown to write its store. The supervisor uses the same value.
 pub const HARD_STOP_DEFAULT: Duration = Duration::from_secs(300);
 
-/// Returns the time between SIGTERM and the end of a daemon that writes its remaining data ([`crate::Context::closing`]).
+/// Returns the time between SIGTERM and the end of a daemon that writes its remaining data ([`crate::Context::set_flushing`]).
 pub fn hard_stop_timeout(config: &Config, daemon: Daemon) -> Duration {
-    let patient = stop_timeout(config, daemon);
-    let default = if daemon == Daemon::Cluster { HARD_STOP_DEFAULT } else { patient };
-    config.supervisor.daemons.of(daemon).hard_stop_timeout.unwrap_or(default).max(patient)
+    let soft_timeout = stop_timeout(config, daemon);
+    let default = if daemon == Daemon::Cluster { HARD_STOP_DEFAULT } else { soft_timeout };
+    config.supervisor.daemons.policy(daemon).hard_stop_timeout.unwrap_or(default).max(soft_timeout)
 }
 
 /// The process cannot start.
@@ -48,10 +48,10 @@ pub fn hard_stop_timeout(config: &Config, daemon: Daemon) -> Duration {
 pub enum LaunchError {
     /// `WK_INSTANCE` is not `<instance>/<generation>/<nonce>`.
     #[error("WK_INSTANCE is {0:?}, expected <instance>/<generation>/<nonce>")]
-    Instance(String),
+    BadInstance(String),
     /// The supervisor started this program as another daemon.
     #[error("started as {instance}, but this program is {daemon}")]
-    OtherDaemon {
+    WrongDaemon {
         /// Instance name from the supervisor.
         instance: InstanceName,
         /// Daemon of this program.
@@ -73,10 +73,10 @@ pub enum LaunchError {
     #[error("runtime folder")]
     Runtime(#[from] RuntimeError),
     /// This process could not create a socket or folder.
-    #[error("{what} {}", path.display())]
+    #[error("{action} {}", path.display())]
     Socket {
         /// Step that failed.
-        what: &'static str,
+        action: &'static str,
         /// Path, or address.
         path: PathBuf,
         /// The cause.
@@ -89,7 +89,7 @@ impl LaunchError {
     /// Exit code for this error.
     pub fn exit(&self) -> Exit {
         match self {
-            Self::Instance(_) | Self::OtherDaemon { .. } | Self::Missing(_) | Self::Fd(_) => Exit::Usage,
+            Self::BadInstance(_) | Self::WrongDaemon { .. } | Self::Missing(_) | Self::Fd(_) => Exit::Usage,
             Self::Json(_) | Self::Config(_) | Self::Runtime(_) => Exit::BadConfig,
             Self::Socket { .. } => Exit::Temporary,
         }
@@ -113,14 +113,14 @@ pub struct Launch {
     pub runtime_dir: PathBuf,
     /// Inherited descriptors that were not taken yet.
     pub fds: NamedFds,
-    /// State for a handover to another program in this process, and for its rollback.
-    pub passage: Arc<Passage>,
+    /// State for a reexec to another program in this process, and for its rollback.
+    pub reexec_state: Arc<ReexecState>,
     /// True when a supervisor started this process.
     pub supervised: bool,
     /// True when this process has to join a node whose table the cluster daemon hosts.
-    pub native: bool,
+    pub is_systemd_native: bool,
     /// How the previous run of this instance ended.
-    pub last_end: LastEnd,
+    pub last_exit: LastExit,
     /// Warnings of one line each, to be logged once.
     pub warnings: Vec<String>,
 }
@@ -132,8 +132,8 @@ impl Launch {
     /// [`LaunchError`].
     pub fn from_env(daemon: Daemon, args: &Args, env: &Env) -> Result<Self, LaunchError> {
         match env.get("WK_INSTANCE") {
-            Some(text) => Self::supervised(daemon, text, env),
-            None => Self::alone(daemon, args, env),
+            Some(text) => Self::from_supervisor(daemon, text, env),
+            None => Self::standalone(daemon, args, env),
         }
     }
 
@@ -148,50 +148,51 @@ impl Launch {
     /// [`LaunchError::Socket`] when a socket cannot be created.
     pub fn in_dir(instance: InstanceName, config: Arc<Config>, dir: &Path) -> Result<Self, LaunchError> {
         let mut fds = NamedFds::default();
-        let (health, link) = Self::sockets(instance, dir);
+        let (health, link) = Self::socket_paths(instance, dir);
         for (name, path) in [("health", health), ("link", link)] {
-            private_dir(path.parent().unwrap_or(dir))?;
+            create_private_dir(path.parent().unwrap_or(dir))?;
             // A previous run may have left the socket file.
             drop(fs::remove_file(&path));
-            let listener = UnixListener::bind(&path).map_err(|source| LaunchError::Socket { what: "bind", path, source })?;
+            let listener = UnixListener::bind(&path).map_err(|source| LaunchError::Socket { action: "bind", path, source })?;
             fds.insert(name, listener);
         }
         Ok(Self {
             instance,
             generation: 0,
-            incarnation: random(),
+            incarnation: random_nonzero(),
             slots: vec![instance.slot],
             config,
             runtime_dir: dir.to_owned(),
             fds,
-            passage: Arc::default(),
+            reexec_state: Arc::default(),
             supervised: false,
-            native: false,
-            last_end: LastEnd::default(),
+            is_systemd_native: false,
+            last_exit: LastExit::default(),
             warnings: Vec::new(),
         })
     }
 
     /// Paths of the health and link sockets of an instance that creates them itself.
-    pub fn sockets(instance: InstanceName, dir: &Path) -> (PathBuf, PathBuf) {
+    pub fn socket_paths(instance: InstanceName, dir: &Path) -> (PathBuf, PathBuf) {
         let file = format!("{instance}.0.sock");
         (dir.join("h").join(&file), dir.join("s").join(&file))
     }
 
-    fn supervised(daemon: Daemon, text: &str, env: &Env) -> Result<Self, LaunchError> {
-        let (instance, generation, incarnation) = parse_instance(text).ok_or_else(|| LaunchError::Instance(text.to_owned()))?;
+    fn from_supervisor(daemon: Daemon, text: &str, env: &Env) -> Result<Self, LaunchError> {
+        let (instance, generation, incarnation) = parse_instance(text).ok_or_else(|| LaunchError::BadInstance(text.to_owned()))?;
         if instance.daemon != daemon {
-            return Err(LaunchError::OtherDaemon { instance, daemon });
+            return Err(LaunchError::WrongDaemon { instance, daemon });
         }
         let var = |name| env.get(name).ok_or(LaunchError::Missing(name));
-        let (mut fds, others) = NamedFds::inherit_all(var("WK_LISTEN_FDS")?, var("WK_LISTEN_FDNAMES")?)?;
-        let handed = Handed::find(env, others);
-        // Work with copies and keep the inherited descriptors, because the next program of a handover expects them at the same numbers.
-        let kept = if daemon == Daemon::Gateway { fds.copies().ok().map(|copies| std::mem::replace(&mut fds, copies)) } else { None };
-        let passage = Passage::watched(kept, handed);
+        let (mut fds, unnamed) = NamedFds::inherit_all(var("WK_LISTEN_FDS")?, var("WK_LISTEN_FDNAMES")?)?;
+        let handover = Handover::from_env(env, unnamed);
+        // Work with copies and keep the inherited descriptors, because the next program of a reexec expects them at the same numbers.
+        let original_fds =
+            if daemon == Daemon::Gateway { fds.try_clone().ok().map(|copies| std::mem::replace(&mut fds, copies)) } else { None };
+        let reexec_state = ReexecState::with_rollback(original_fds, handover);
         let config = fds.take("config").ok_or(LaunchError::Missing("descriptor config"))?;
-        let config = Config::from_json(&sealed_text(config, "config")?)?;
-        if !fds.has("health") {
+        let config = Config::from_json(&read_sealed(config, "config")?)?;
+        if !fds.contains("health") {
             return Err(LaunchError::Missing("descriptor health"));
         }
         let slots = parse_slots(env.get("WK_SLOTS").unwrap_or_default(), instance.slot);
@@ -205,35 +206,35 @@ impl Launch {
             config,
             runtime_dir,
             fds,
-            passage,
+            reexec_state,
             supervised: true,
-            native: false,
-            last_end: LastEnd::told(env),
+            is_systemd_native: false,
+            last_exit: LastExit::from_supervisor_env(env),
             warnings: Vec::new(),
         })
     }
 
-    fn alone(daemon: Daemon, args: &Args, env: &Env) -> Result<Self, LaunchError> {
-        let passed = match (env.get("LISTEN_PID"), env.get("LISTEN_FDS")) {
+    fn standalone(daemon: Daemon, args: &Args, env: &Env) -> Result<Self, LaunchError> {
+        let passed_fds = match (env.get("LISTEN_PID"), env.get("LISTEN_FDS")) {
             (Some(pid), Some(count)) if pid == std::process::id().to_string() => {
-                NamedFds::inherit(count, &distinct(env.get("LISTEN_FDNAMES").unwrap_or_default()))?
+                NamedFds::inherit(count, &make_names_unique(env.get("LISTEN_FDNAMES").unwrap_or_default()))?
             }
             _ => NamedFds::default(),
         };
-        let (loaded, dir) = locate(args, env)?;
-        private_dir(&dir)?;
+        let (loaded, dir) = load_config_and_dir(args, env)?;
+        create_private_dir(&dir)?;
         let mut launch = Self::in_dir(InstanceName { daemon, slot: args.slot }, Arc::new(loaded.config), &dir)?;
-        launch.native = true;
-        launch.last_end = LastEnd::take(&dir, launch.instance);
-        launch.warnings = loaded.left_out.iter().map(Problem::as_left_out).chain(loaded.warnings).collect();
-        launch.take_public(passed)?;
+        launch.is_systemd_native = true;
+        launch.last_exit = LastExit::take(&dir, launch.instance);
+        launch.warnings = loaded.ignored_values.iter().map(Problem::to_ignored_warning).chain(loaded.warnings).collect();
+        launch.take_public_listeners(passed_fds)?;
         Ok(launch)
     }
 
     /// Takes the public listeners of a daemon without a supervisor: those that systemd passed, or else new ones.
-    fn take_public(&mut self, mut passed: NamedFds) -> Result<(), LaunchError> {
+    fn take_public_listeners(&mut self, mut passed_fds: NamedFds) -> Result<(), LaunchError> {
         let config = Arc::clone(&self.config);
-        let wanted = match self.instance.daemon {
+        let listeners = match self.instance.daemon {
             Daemon::Gateway => {
                 [("tcp", Some(config.addr)), ("ws", Some(config.ws_addr)), ("wss", config.wss_addr), ("tls", config.tls_addr)].to_vec()
             }
@@ -244,73 +245,73 @@ impl Launch {
             }
             _ => Vec::new(),
         };
-        for (name, addr) in wanted {
-            let fd: Option<OwnedFd> = match (passed_listener(&mut passed, name, addr.map(|a| a.port())), addr) {
+        for (name, addr) in listeners {
+            let fd: Option<OwnedFd> = match (take_passed_listener(&mut passed_fds, name, addr.map(|a| a.port())), addr) {
                 (Some(fd), _) => Some(fd),
                 (None, None) => None,
                 (None, Some(addr)) => {
-                    let failed = |source| LaunchError::Socket { what: "listen on", path: addr.to_string().into(), source };
-                    Some(TcpListener::bind(addr.0).map_err(failed)?.into())
+                    let to_error = |source| LaunchError::Socket { action: "listen on", path: addr.to_string().into(), source };
+                    Some(TcpListener::bind(addr.0).map_err(to_error)?.into())
                 }
             };
             if let Some(fd) = fd {
                 self.fds.insert(name, fd);
             }
         }
-        let unused = passed.numbers().into_iter().map(|(name, _)| name);
+        let unused = passed_fds.raw_fds().into_iter().map(|(name, _)| name);
         self.warnings
             .extend(unused.map(|name| format!("systemd passed a descriptor {name:?} that no key of the configuration names; closed")));
         Ok(())
     }
 }
 
-/// Handles `ExecStopPost=`: writes a note about the end of this instance for its next run.
+/// Handles `ExecStopPost=`: writes a marker about the end of this instance for its next run.
 ///
 /// # Errors
 /// [`LaunchError`].
-pub(crate) fn note_end(daemon: Daemon, args: &Args, env: &Env) -> Result<(), LaunchError> {
-    let (_, dir) = locate(args, env)?;
-    let noted = LastEnd::note(env, &dir, InstanceName { daemon, slot: args.slot });
-    noted.map_err(|source| LaunchError::Socket { what: "note the end of this instance in", path: dir, source })
+pub(crate) fn record_exit(daemon: Daemon, args: &Args, env: &Env) -> Result<(), LaunchError> {
+    let (_, dir) = load_config_and_dir(args, env)?;
+    let result = LastExit::record(env, &dir, InstanceName { daemon, slot: args.slot });
+    result.map_err(|source| LaunchError::Socket { action: "note the end of this instance in", path: dir, source })
 }
 
 /// Configuration and runtime folder of a daemon without a supervisor.
-fn locate(args: &Args, env: &Env) -> Result<(Loaded, PathBuf), LaunchError> {
+fn load_config_and_dir(args: &Args, env: &Env) -> Result<(LoadedConfig, PathBuf), LaunchError> {
     let data = args.data.as_ref().map(|d| d.display().to_string());
     let flags: Vec<(&str, String, &str)> = data.map(|d| ("dataDir", d, "--data")).into_iter().collect();
     let inputs = Inputs { env: env.clone(), flags: &flags, ..Inputs::default() };
-    let loaded = wk_config::load_file(args.config.as_deref(), args.ignore_missing_config, &inputs)?;
+    let loaded_config = wk_config::load_file(args.config.as_deref(), args.ignore_missing_config, &inputs)?;
     let uid = Uid::effective().as_raw();
-    let usable = |base: &Path| fs::create_dir_all(base).is_ok() && nix::unistd::access(base, nix::unistd::AccessFlags::W_OK).is_ok();
+    let is_usable = |base: &Path| fs::create_dir_all(base).is_ok() && nix::unistd::access(base, nix::unistd::AccessFlags::W_OK).is_ok();
     let dir = match &args.runtime {
         Some(dir) => dir.clone(),
-        None => wk_config::runtime_dir(&loaded.config, env, uid, usable)?,
+        None => wk_config::runtime_dir(&loaded_config.config, env, uid, is_usable)?,
     };
-    Ok((loaded, dir))
+    Ok((loaded_config, dir))
 }
 
 /// Takes the descriptor with this name, or else the listener on this port. A socket unit has one name for all its listeners.
-fn passed_listener(passed: &mut NamedFds, name: &str, port: Option<u16>) -> Option<OwnedFd> {
-    let name = match (passed.has(name), port) {
+fn take_passed_listener(passed_fds: &mut NamedFds, name: &str, port: Option<u16>) -> Option<OwnedFd> {
+    let name = match (passed_fds.contains(name), port) {
         (true, _) => name.to_owned(),
-        (false, port) => passed.listening_on(port?)?,
+        (false, port) => passed_fds.listening_on(port?)?,
     };
-    passed.take(&name)
+    passed_fds.take(&name)
 }
 
 /// Adds numbers to repeated names, because each descriptor needs its own name.
-fn distinct(names: &str) -> String {
+fn make_names_unique(names: &str) -> String {
     let mut seen: Vec<String> = Vec::new();
     for name in names.split(':') {
-        let again = seen.iter().filter(|s| s.split('#').next() == Some(name)).count();
-        seen.push(if again == 0 { name.to_owned() } else { format!("{name}#{again}") });
+        let repeats = seen.iter().filter(|s| s.split('#').next() == Some(name)).count();
+        seen.push(if repeats == 0 { name.to_owned() } else { format!("{name}#{repeats}") });
     }
     seen.join(":")
 }
 
-fn private_dir(dir: &Path) -> Result<(), LaunchError> {
-    let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    made.map_err(|source| LaunchError::Socket { what: "create", path: dir.to_owned(), source })
+fn create_private_dir(dir: &Path) -> Result<(), LaunchError> {
+    let result = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    result.map_err(|source| LaunchError::Socket { action: "create", path: dir.to_owned(), source })
 }
 
 fn parse_instance(text: &str) -> Option<(InstanceName, u64, Incarnation)> {
@@ -319,25 +320,25 @@ fn parse_instance(text: &str) -> Option<(InstanceName, u64, Incarnation)> {
     let generation = parts.next()?;
     let nonce = parts.next()?;
     let incarnation = Incarnation::from_str_radix(nonce, 16).ok().filter(|n| *n != 0)?;
-    let named = instance.contains('@').then(|| instance.parse().ok())??;
-    parts.next().is_none().then_some((named, generation.parse().ok()?, incarnation))
+    let name = instance.contains('@').then(|| instance.parse().ok())??;
+    parts.next().is_none().then_some((name, generation.parse().ok()?, incarnation))
 }
 
 /// Parses `WK_SLOTS`: a list of slots (`0,1,2`), or their number (`3`: 0 to 2). The slot of this process is always included.
-fn parse_slots(text: &str, own: u16) -> Vec<u16> {
+fn parse_slots(text: &str, own_slot: u16) -> Vec<u16> {
     let mut slots: Vec<u16> = match text.parse::<u16>() {
         Ok(count) => (0..count).collect(),
         Err(_) => text.split([',', ' ']).filter_map(|s| s.parse().ok()).collect(),
     };
-    if !slots.contains(&own) {
-        slots.push(own);
+    if !slots.contains(&own_slot) {
+        slots.push(own_slot);
         slots.sort_unstable();
     }
     slots
 }
 
 /// Returns a random number from the seed of the standard hasher. It is never 0.
-fn random() -> u64 {
+fn random_nonzero() -> u64 {
     use std::hash::{BuildHasher, Hasher, RandomState};
     RandomState::new().build_hasher().finish() | 1
 }
@@ -347,7 +348,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn instance_text() {
+    fn parses_instance_variable() {
         let (name, generation, nonce) = parse_instance("worker.user@3/7/00000000000000ff").unwrap();
         assert_eq!((name.to_string().as_str(), generation, nonce), ("worker.user@3", 7, 255));
         for bad in ["", "worker.user/1/ff", "worker.user@0/1", "worker.user@0/1/0", "x@0/1/1", "gateway@0/1/1/1", "gateway@0/x/1"] {
@@ -356,14 +357,14 @@ mod tests {
     }
 
     #[test]
-    fn slots_by_count_or_list() {
+    fn parses_slots_as_count_or_list() {
         assert_eq!(parse_slots("3", 0), [0, 1, 2]);
         assert_eq!(parse_slots("0,2", 2), [0, 2]);
         assert_eq!(parse_slots("", 4), [4]);
     }
 
     #[test]
-    fn a_launch_without_a_supervisor_makes_its_own_sockets() {
+    fn standalone_launch_creates_its_sockets() {
         let dir = tempfile::tempdir().unwrap();
         let instance = InstanceName { daemon: Daemon::PluginHost, slot: 0 };
         let mut launch = Launch::in_dir(instance, Arc::new(Config::default()), dir.path()).unwrap();
@@ -373,23 +374,23 @@ mod tests {
     }
 
     #[test]
-    fn listeners_of_a_socket_unit_are_told_apart_by_their_ports() {
-        assert_eq!(distinct("public:public:x:public"), "public:public#1:x:public#2");
-        assert_eq!(distinct(""), "");
+    fn socket_unit_listeners_are_matched_by_port() {
+        assert_eq!(make_names_unique("public:public:x:public"), "public:public#1:x:public#2");
+        assert_eq!(make_names_unique(""), "");
         let listeners = [TcpListener::bind("127.0.0.1:0").unwrap(), TcpListener::bind("[::1]:0").unwrap()];
         let ports = listeners.each_ref().map(|l| l.local_addr().unwrap().port());
-        let mut passed = NamedFds::default();
+        let mut passed_fds = NamedFds::default();
         for (name, listener) in ["public", "public#1"].into_iter().zip(listeners) {
-            passed.insert(name, listener);
+            passed_fds.insert(name, listener);
         }
-        let taken = passed_listener(&mut passed, "ws", Some(ports[1])).unwrap();
-        assert_eq!(TcpListener::from(taken).local_addr().unwrap().port(), ports[1]);
-        assert!(passed_listener(&mut passed, "wss", None).is_none());
-        assert!(passed_listener(&mut passed, "public", Some(1)).is_some(), "by its name");
+        let listener_fd = take_passed_listener(&mut passed_fds, "ws", Some(ports[1])).unwrap();
+        assert_eq!(TcpListener::from(listener_fd).local_addr().unwrap().port(), ports[1]);
+        assert!(take_passed_listener(&mut passed_fds, "wss", None).is_none());
+        assert!(take_passed_listener(&mut passed_fds, "public", Some(1)).is_some(), "by its name");
     }
 
     #[test]
-    fn a_launch_as_another_daemon_is_refused() {
+    fn rejects_launch_as_another_daemon() {
         let env = Env::from_pairs([("WK_INSTANCE", "gateway@0/1/1")]);
         let err = Launch::from_env(Daemon::Api, &Args::default(), &env).unwrap_err();
         assert_eq!(err.exit(), Exit::Usage);

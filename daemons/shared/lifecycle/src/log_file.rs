@@ -13,30 +13,30 @@ use tokio::io::Interest;
 use tokio::net::UnixDatagram;
 
 /// Redirects standard output and error to each file that arrives on `socket`, a datagram socket. Never returns.
-pub async fn follow_log(socket: OwnedFd) {
-    let followed = async {
+pub async fn follow_log_rotation(socket: OwnedFd) {
+    let follow = async {
         let socket = StdDatagram::from(socket);
         socket.set_nonblocking(true)?;
         let socket = UnixDatagram::from_std(socket)?;
         loop {
             socket.readable().await?;
-            if let Ok(Some(log)) = socket.try_io(Interest::READABLE, || receive(&socket)) {
+            if let Ok(Some(log)) = socket.try_io(Interest::READABLE, || receive_fd(&socket)) {
                 rustix::stdio::dup2_stdout(&log)?;
                 rustix::stdio::dup2_stderr(&log)?;
                 tracing::info!("the log goes on here: its file was removed or moved away");
             }
         }
     };
-    let ended: io::Result<std::convert::Infallible> = followed.await;
-    tracing::warn!(err = ended.err().map(|e| e.to_string()), "cannot follow log rotation until the next start");
+    let result: io::Result<std::convert::Infallible> = follow.await;
+    tracing::warn!(err = result.err().map(|e| e.to_string()), "cannot follow log rotation until the next start");
     std::future::pending().await
 }
 
 /// Receives one message and returns its file. `None`: it had none.
-fn receive(socket: &UnixDatagram) -> io::Result<Option<OwnedFd>> {
-    let (mut text, mut space) = ([0; 16], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
+fn receive_fd(socket: &UnixDatagram) -> io::Result<Option<OwnedFd>> {
+    let (mut payload, mut space) = ([0; 16], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
     let mut control = RecvAncillaryBuffer::new(&mut space);
-    recvmsg(socket, &mut [IoSliceMut::new(&mut text)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+    recvmsg(socket, &mut [IoSliceMut::new(&mut payload)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
     let files = control.drain().filter_map(|message| match message {
         RecvAncillaryMessage::ScmRights(files) => Some(files),
         _ => None,

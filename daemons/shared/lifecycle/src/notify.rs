@@ -9,18 +9,18 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 use wk_config::Env;
 
-use crate::health::Board;
+use crate::health::HealthRegistry;
 
 /// Sends status messages to systemd. Does nothing under the supervisor, or without a listener.
 #[derive(Debug, Clone)]
 pub(crate) struct Notifier {
-    on: bool,
+    enabled: bool,
     /// Socket for messages that may be lost.
     socket: Option<SocketAddr>,
 }
 
 /// Parses the address of the socket: a path, or an abstract name after `@`. Source: sd_notify(3).
-fn address(socket: &str) -> io::Result<SocketAddr> {
+fn parse_socket_addr(socket: &str) -> io::Result<SocketAddr> {
     match socket.strip_prefix('@') {
         Some(name) => SocketAddr::from_abstract_name(name),
         None => SocketAddr::from_pathname(socket),
@@ -30,7 +30,7 @@ fn address(socket: &str) -> io::Result<SocketAddr> {
 impl Notifier {
     pub(crate) fn new(env: &Env, supervised: bool) -> Self {
         let socket = env.get("NOTIFY_SOCKET").filter(|_| !supervised);
-        Self { on: socket.is_some(), socket: socket.and_then(|s| address(s).ok()) }
+        Self { enabled: socket.is_some(), socket: socket.and_then(|s| parse_socket_addr(s).ok()) }
     }
 
     pub(crate) fn ready(&self) {
@@ -39,47 +39,47 @@ impl Notifier {
 
     /// Sends a status line for operators.
     pub(crate) fn status(&self, text: &str) {
-        self.offer(&format!("STATUS={text}\n"));
+        self.send_lossy(&format!("STATUS={text}\n"));
     }
 
-    /// Extends the start timeout of systemd to `more` from now on.
-    pub(crate) fn starts_longer(&self, why: &str, more: Duration) {
-        self.offer(&format!("STATUS={why}\nEXTEND_TIMEOUT_USEC={}\n", more.as_micros()));
+    /// Extends the start timeout of systemd to `extension` from now on.
+    pub(crate) fn extend_start_timeout(&self, reason: &str, extension: Duration) {
+        self.send_lossy(&format!("STATUS={reason}\nEXTEND_TIMEOUT_USEC={}\n", extension.as_micros()));
     }
 
     pub(crate) fn stopping(&self) {
-        self.offer("STOPPING=1\n");
+        self.send_lossy("STOPPING=1\n");
     }
 
     /// Sends keep-alives while the daemon passes its liveness check, three times per watchdog interval of systemd. Never returns.
     /// If the watchdog is off, nothing is sent.
-    pub(crate) async fn watchdog(self, board: Arc<Board>) {
-        let Some(every) = sd_notify::watchdog_enabled().filter(|d| self.on && *d > Duration::ZERO) else {
+    pub(crate) async fn watchdog(self, health: Arc<HealthRegistry>) {
+        let Some(interval) = sd_notify::watchdog_enabled().filter(|d| self.enabled && *d > Duration::ZERO) else {
             return std::future::pending().await;
         };
-        let mut tick = tokio::time::interval(every / 3);
+        let mut tick = tokio::time::interval(interval / 3);
         loop {
             tick.tick().await;
-            board.alive().await;
-            self.offer("WATCHDOG=1\n");
+            health.wait_alive().await;
+            self.send_lossy("WATCHDOG=1\n");
         }
     }
 
     /// Sends a message that may be lost: a status line, or a keep-alive that is repeated. It does not wait for a busy reader.
-    fn offer(&self, text: &str) {
+    fn send_lossy(&self, text: &str) {
         let Some(socket) = &self.socket else { return };
-        let sent = UnixDatagram::unbound().and_then(|from| {
-            from.set_nonblocking(true)?;
-            from.send_to_addr(text.as_bytes(), socket)
+        let result = UnixDatagram::unbound().and_then(|sender| {
+            sender.set_nonblocking(true)?;
+            sender.send_to_addr(text.as_bytes(), socket)
         });
-        match sent {
+        match result {
             Err(err) if err.kind() != io::ErrorKind::WouldBlock => tracing::warn!(%err, "notify systemd"),
             _ => {}
         }
     }
 
     fn send(&self, state: &NotifyState<'_>) {
-        if self.on
+        if self.enabled
             && let Err(err) = sd_notify::notify(std::slice::from_ref(state))
         {
             tracing::warn!(%err, "notify systemd");
@@ -92,12 +92,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_start_is_given_more_time() {
+    fn extends_systemd_start_timeout() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let systemd = UnixDatagram::bind(&path).unwrap();
         let notifier = Notifier::new(&Env::from_pairs([("NOTIFY_SOCKET", path.to_str().unwrap())]), false);
-        notifier.starts_longer("repairs", Duration::from_secs(60));
+        notifier.extend_start_timeout("repairs", Duration::from_secs(60));
         let mut buffer = [0; 64];
         let length = systemd.recv(&mut buffer).unwrap();
         assert_eq!(buffer.get(..length), Some(b"STATUS=repairs\nEXTEND_TIMEOUT_USEC=60000000\n".as_slice()));
@@ -105,7 +105,7 @@ mod tests {
 
     /// When the queue is full, further messages are dropped and the writer continues.
     #[test]
-    fn a_reader_that_does_not_read_holds_nobody_up() {
+    fn full_socket_does_not_block_the_sender() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let systemd = UnixDatagram::bind(&path).unwrap();
@@ -117,7 +117,7 @@ mod tests {
         let mut buffer = [0; 64];
         let length = systemd.recv(&mut buffer).unwrap();
         assert_eq!(buffer.get(..length), Some(b"STATUS=ready\n".as_slice()));
-        assert!(address("@abstract").is_ok());
+        assert!(parse_socket_addr("@abstract").is_ok());
         Notifier::new(&Env::from_pairs([("NOTIFY_SOCKET", path.to_str().unwrap())]), true).status("below the supervisor");
     }
 }

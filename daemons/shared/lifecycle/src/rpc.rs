@@ -18,9 +18,9 @@ use crate::health::HealthService;
 
 /// Returns all services of the health socket.
 pub(crate) fn routes(context: &Context) -> Routes {
-    Routes::new(HealthServer::new(HealthService(context.inner.board.clone())))
+    Routes::new(HealthServer::new(HealthService(context.inner.health.clone())))
         .add_service(LifecycleServer::new(LifecycleService(context.clone())))
-        .add_service(AdminServer::new(AdminService { context: context.clone(), back: Mutex::default() }))
+        .add_service(AdminServer::new(AdminService { context: context.clone(), reset_timer: Mutex::default() }))
 }
 
 struct LifecycleService(Context);
@@ -29,7 +29,7 @@ struct LifecycleService(Context);
 impl Lifecycle for LifecycleService {
     async fn activate(&self, _: Request<pb::ActivateRequest>) -> Result<Response<pb::ActivateReply>, Status> {
         self.0.inner.activate.request(None).await;
-        Ok(Response::new(self.0.means()))
+        Ok(Response::new(self.0.activate_reply()))
     }
 
     async fn admit(&self, _: Request<pb::AdmitRequest>) -> Result<Response<pb::AdmitReply>, Status> {
@@ -38,8 +38,8 @@ impl Lifecycle for LifecycleService {
     }
 
     async fn quiesce(&self, request: Request<pb::QuiesceRequest>) -> Result<Response<pb::QuiesceReply>, Status> {
-        let time = Duration::from_millis(request.get_ref().deadline_ms);
-        self.0.inner.quiesce.request((!time.is_zero()).then(|| Instant::now() + time)).await;
+        let duration = Duration::from_millis(request.get_ref().deadline_ms);
+        self.0.inner.quiesce.request((!duration.is_zero()).then(|| Instant::now() + duration)).await;
         Ok(Response::new(pb::QuiesceReply {}))
     }
 
@@ -48,8 +48,8 @@ impl Lifecycle for LifecycleService {
     }
 
     async fn waits(&self, request: Request<pb::WaitsRequest>) -> Result<Response<pb::WaitsReply>, Status> {
-        let why = self.0.inner.board.waits(&request.get_ref().known).await;
-        Ok(Response::new(pb::WaitsReply { why }))
+        let reason = self.0.inner.health.waiting_for(&request.get_ref().known).await;
+        Ok(Response::new(pb::WaitsReply { why: reason }))
     }
 
     async fn in_flight(&self, _: Request<pb::InFlightRequest>) -> Result<Response<pb::InFlightReply>, Status> {
@@ -60,7 +60,7 @@ impl Lifecycle for LifecycleService {
 struct AdminService {
     context: Context,
     /// Timer task that restores the initial log filter.
-    back: Mutex<JoinSet<()>>,
+    reset_timer: Mutex<JoinSet<()>>,
 }
 
 #[tonic::async_trait]
@@ -70,30 +70,30 @@ impl Admin for AdminService {
     }
 
     async fn components(&self, _: Request<pb::ComponentsRequest>) -> Result<Response<pb::ComponentsReply>, Status> {
-        Ok(Response::new(pb::ComponentsReply { components: self.context.inner.board.components() }))
+        Ok(Response::new(pb::ComponentsReply { components: self.context.inner.health.components() }))
     }
 
     async fn reread(&self, _: Request<pb::RereadRequest>) -> Result<Response<pb::RereadReply>, Status> {
-        self.context.reread();
+        self.context.run_reload_hook();
         Ok(Response::new(pb::RereadReply {}))
     }
 
     async fn hops(&self, request: Request<pb::TraceRequest>) -> Result<Response<pb::TraceReply>, Status> {
-        let encode = |entry: trace::Entry| pb::TraceEntry { step: entry.step.into(), at_us: entry.at_us, number: entry.number.into() };
-        let refused = |(message_id, whose): (_, trace::Whose)| pb::RefusedMessage {
+        let encode = |entry: trace::Entry| pb::TraceEntry { step: entry.step.into(), at_us: entry.at_us, number: entry.value.into() };
+        let encode_refused = |(message_id, message): (_, trace::RefusedMessage)| pb::RefusedMessage {
             message_id,
-            from_uid: whose.uid,
-            channel_id: whose.channel_id,
-            channel_type: whose.channel_type.into(),
-            client_msg_no: whose.client_msg_no,
-            reason: whose.reason.into(),
-            by: whose.by,
+            from_uid: message.uid,
+            channel_id: message.channel_id,
+            channel_type: message.channel_type.into(),
+            client_msg_no: message.client_msg_no,
+            reason: message.reason.into(),
+            by: message.refused_by,
         };
         let id = request.get_ref().message_id;
         Ok(Response::new(pb::TraceReply {
-            on: trace::is_on(),
-            entries: trace::of(id).into_iter().map(encode).collect(),
-            refused: trace::whose(id).into_iter().map(refused).collect(),
+            on: trace::is_enabled(),
+            entries: trace::entries(id).into_iter().map(encode).collect(),
+            refused: trace::refused_messages(id).into_iter().map(encode_refused).collect(),
         }))
     }
 
@@ -103,17 +103,17 @@ impl Admin for AdminService {
         log.set_filter(filter).map_err(|e| Status::invalid_argument(e.to_string()))?;
         tracing::info!(filter, for_ms, "log filter changed");
         // Replacing `self.back` cancels the timer of an earlier change, which must not reset this filter.
-        let mut back = JoinSet::new();
+        let mut reset_timer = JoinSet::new();
         let log = log.clone();
-        let time = Duration::from_millis(*for_ms);
-        if !time.is_zero() {
-            back.spawn(async move {
-                sleep(time).await;
+        let duration = Duration::from_millis(*for_ms);
+        if !duration.is_zero() {
+            reset_timer.spawn(async move {
+                sleep(duration).await;
                 log.reset_filter();
                 tracing::info!("the initial log filter is restored");
             });
         }
-        *self.back.lock() = back;
+        *self.reset_timer.lock() = reset_timer;
         Ok(Response::new(pb::SetLogFilterReply {}))
     }
 }

@@ -19,10 +19,10 @@ use crate::args::Args;
 use crate::context::{self, Context};
 use crate::exit::{Exit, Failure, OrExit};
 use crate::health::DRAIN;
-use crate::launch::{Launch, note_end};
-use crate::log_file::follow_log;
-use crate::member::Membership;
-use crate::reexec::Step;
+use crate::launch::{Launch, record_exit};
+use crate::log_file::follow_log_rotation;
+use crate::membership::Membership;
+use crate::reexec::ReexecStep;
 use crate::{panic, reexec, rpc};
 
 /// Interval at which `wk.drain` is updated during the drain.
@@ -32,11 +32,11 @@ const JOIN_GRACE: Duration = Duration::from_millis(200);
 
 /// A worker that is asked to stop waits at most this long for others to take over its buckets, and then drains.
 /// This time plus the stop timeout must be below the unit's `TimeoutStopSec=` (30 s).
-const LEAVE_MAX: Duration = Duration::from_secs(10);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Description of a daemon's program.
 #[derive(Debug, Clone, Copy)]
-pub struct Spec {
+pub struct DaemonSpec {
     /// Daemon of this program. The supervisor must have launched the same one.
     pub daemon: Daemon,
     /// Health names of its parts: `wk.<daemon>.<part>`.
@@ -45,7 +45,7 @@ pub struct Spec {
 
 /// Runs a daemon and returns its exit code. `main` gets the context. It must drain and return after [`Context::shutdown_token`] was cancelled. It
 /// runs on a current-thread runtime inside a `LocalSet`, so `spawn_local` works.
-pub fn run<F, Fut>(spec: Spec, args: &Args, main: F) -> ExitCode
+pub fn run<F, Fut>(spec: DaemonSpec, args: &Args, main: F) -> ExitCode
 where
     F: FnOnce(Context) -> Fut,
     Fut: Future<Output = Result<(), Failure>>,
@@ -54,52 +54,53 @@ where
         Ok(exit) => exit.into(),
         Err(failure) => {
             // If no log subscriber exists yet, write to standard error.
-            tracing::error!(err = failure.chain(), "{} failed", spec.daemon);
+            tracing::error!(err = failure.error_chain(), "{} failed", spec.daemon);
             if !tracing::enabled!(tracing::Level::ERROR) {
-                say(&format!("{}: {}", spec.daemon, failure.chain()));
+                print_stderr(&format!("{}: {}", spec.daemon, failure.error_chain()));
             }
-            panic::rescue(&failure.chain());
+            panic::run_fatal_hook(&failure.error_chain());
             failure.exit.into()
         }
     }
 }
 
-fn start<F, Fut>(spec: Spec, args: &Args, main: F) -> Result<Exit, Failure>
+fn start<F, Fut>(spec: DaemonSpec, args: &Args, main: F) -> Result<Exit, Failure>
 where
     F: FnOnce(Context) -> Fut,
     Fut: Future<Output = Result<(), Failure>>,
 {
-    let env = Env::process();
+    let env = Env::from_process();
     if args.ended {
-        return note_end(spec.daemon, args, &env).map(|()| Exit::Done).map_err(|e| Failure::new(e.exit(), e));
+        return record_exit(spec.daemon, args, &env).map(|()| Exit::Success).map_err(|e| Failure::new(e.exit(), e));
     }
     panic::install_hook();
     let launch = Launch::from_env(spec.daemon, args, &env).map_err(|e| Failure::new(e.exit(), e))?;
-    reexec::strike(Step::Begin, launch.config.mode, &launch.passage)?;
+    reexec::inject_fault(ReexecStep::Start, launch.config.mode, &launch.reexec_state)?;
     if args.check_config {
         for warning in &launch.warnings {
-            say(warning);
+            print_stderr(warning);
         }
-        return Ok(Exit::Done);
+        return Ok(Exit::Success);
     }
     let filter = env.get("WK_LOG").unwrap_or(launch.config.log_filter());
     let log = wk_telemetry::init(filter, wk_telemetry::Format::from_name(env.get("WK_LOG_FORMAT"))).or_exit(Exit::BadConfig)?;
-    wk_telemetry::trace::switch(launch.config.trace.messages);
-    let last_end = launch.last_end;
+    wk_telemetry::trace::set_enabled(launch.config.trace.messages);
+    let last_end = launch.last_exit;
     tracing::info!(instance = %launch.instance, generation = launch.generation, pid = std::process::id(), ?last_end, "starting");
     for warning in &launch.warnings {
         tracing::warn!(warning, "configuration");
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().or_exit(Exit::Temporary)?;
     let mut launch = launch;
-    let own_sockets = launch.native.then(|| Launch::sockets(launch.instance, &launch.runtime_dir));
+    let own_sockets = launch.is_systemd_native.then(|| Launch::socket_paths(launch.instance, &launch.runtime_dir));
     // The cluster daemon hosts the node table. The other daemons get their spawn counter when they join.
-    let membership = (launch.native && spec.daemon != Daemon::Cluster).then(|| runtime.block_on(Membership::of(&launch)));
+    let membership =
+        (launch.is_systemd_native && spec.daemon != Daemon::Cluster).then(|| runtime.block_on(Membership::for_launch(&launch)));
     if let Some(membership) = &membership {
         launch.generation = membership.generation();
     }
     let context = Context::new(launch, spec.components, Some(log));
-    let outcome = LocalSet::new().block_on(&runtime, live(context, membership, main));
+    let outcome = LocalSet::new().block_on(&runtime, run_in_runtime(context, membership, main));
     // Blocked threads must not delay the exit.
     runtime.shutdown_timeout(JOIN_GRACE);
     for path in own_sockets.into_iter().flat_map(|(health, link)| [health, link]) {
@@ -110,74 +111,74 @@ where
 }
 
 /// Runs the process inside the runtime.
-async fn live<F, Fut>(context: Context, membership: Option<Membership>, main: F) -> Result<Exit, Failure>
+async fn run_in_runtime<F, Fut>(context: Context, membership: Option<Membership>, main: F) -> Result<Exit, Failure>
 where
     F: FnOnce(Context) -> Fut,
     Fut: Future<Output = Result<(), Failure>>,
 {
     let mut signals = SignalsInfo::<WithOrigin>::new([SIGTERM, SIGINT]).or_exit(Exit::Bug)?;
-    crate::stop::heed(&[SIGTERM, SIGINT]).or_exit(Exit::Bug)?;
-    let takes_over = context.takes_over();
-    if takes_over {
+    crate::stop_signal::register(&[SIGTERM, SIGINT]).or_exit(Exit::Bug)?;
+    let is_reexec = context.is_reexec_pending();
+    if is_reexec {
         reexec::unblock_signals();
     }
-    let health = context.listener("health").map(UnixListener::from);
+    let health = context.take_listener("health").map(UnixListener::from);
     let health = health.ok_or_else(|| Failure::new(Exit::Usage, "descriptor health is missing"))?;
     let stopped = CancellationToken::new();
-    let options = ServeOptions { identity: Some(context.identity().to_owned()), beside: Vec::new() };
+    let options = ServeOptions { identity: Some(context.identity().to_owned()), raw_handlers: Vec::new() };
     let health = tokio::spawn(wk_rpc::serve(health, rpc::routes(&context), options, stopped.clone().cancelled_owned()));
-    let log = context.listener("log").map(|socket| tokio::spawn(follow_log(socket)));
-    let watchdog = tokio::spawn(context.notifier().watchdog(context.inner.board.clone()));
+    let log = context.take_listener("log").map(|socket| tokio::spawn(follow_log_rotation(socket)));
+    let watchdog = tokio::spawn(context.notifier().watchdog(context.inner.health.clone()));
     let membership = membership.map(|m| tokio::spawn(m.follow(context.clone())));
-    // After a handover, the supervisor does not repeat `Activate` and `Admit`, because it already sent them to the previous program.
-    if takes_over || (!context.supervised() && membership.is_none()) {
+    // After a reexec, the supervisor does not repeat `Activate` and `Admit`, because it already sent them to the previous program.
+    if is_reexec || (!context.is_supervised() && membership.is_none()) {
         context.tasks().spawn({
             let context = context.clone();
             async move { context.activate_and_admit().await }
         });
     }
     let mut main = std::pin::pin!(main(context.clone()));
-    let mut superseded = std::pin::pin!(context.superseded());
-    let (mut leave_until, drain) = (None, context.shutdown_token());
+    let mut superseded = std::pin::pin!(context.wait_superseded());
+    let (mut leave_deadline, drain) = (None, context.shutdown_token());
     let outcome = loop {
         // Cancel-safe: signals stay queued, the service future is polled in place, and the others are timers.
         tokio::select! {
-            ended = &mut main => break ended.map(|()| Exit::Done),
-            () = &mut superseded => context::leave_at_once(),
+            result = &mut main => break result.map(|()| Exit::Success),
+            () = &mut superseded => context::exit_superseded(),
             Some(signal) = signals.next() => {
                 let from = signal.process.as_ref().map(|p| (p.pid, p.uid));
                 if context.drain_deadline().is_some() {
                     tracing::warn!(signal = signal.signal, ?from, "second signal: stopping at once");
                     break Ok(Exit::Failed);
                 }
-                if leave_until.is_none() && context.may_leave() {
+                if leave_deadline.is_none() && context.can_leave_gracefully() {
                     tracing::info!(signal = signal.signal, ?from, "leaving");
                     context.inner.leaving.cancel();
-                    leave_until = Some(tokio::time::Instant::now() + LEAVE_MAX);
+                    leave_deadline = Some(tokio::time::Instant::now() + LEAVE_TIMEOUT);
                     continue;
                 }
                 tracing::info!(signal = signal.signal, ?from, "draining");
                 context.begin_drain();
             }
-            () = at(leave_until), if context.drain_deadline().is_none() => {
+            () = sleep_until_opt(leave_deadline), if context.drain_deadline().is_none() => {
                 tracing::warn!("nobody has taken the share over: draining");
                 context.begin_drain();
             }
             // Another task has begun the drain. Loop again to wait for its deadline.
             () = drain.cancelled(), if context.drain_deadline().is_none() => {}
-            () = at(context.drain_deadline()) => {
-                let left = context.in_flight();
-                let err = format!("drain deadline passed with {} unsettled, {} connections", left.unsettled, left.connections);
+            () = sleep_until_opt(context.drain_deadline()) => {
+                let in_flight = context.in_flight();
+                let err = format!("drain deadline passed with {} unsettled, {} connections", in_flight.unsettled, in_flight.connections);
                 break Err(Failure::new(Exit::Bug, err));
             }
             () = tokio::time::sleep(DRAIN_TICK), if context.drain_deadline().is_some() => {
-                context.inner.board.set(DRAIN, context.in_flight() != crate::InFlight::default());
+                context.inner.health.set(DRAIN, context.in_flight() != crate::InFlight::default());
             }
         }
     };
-    let outcome = outcome.inspect_err(|failure| panic::rescue(&failure.chain()));
+    let outcome = outcome.inspect_err(|failure| panic::run_fatal_hook(&failure.error_chain()));
     context.begin_drain();
-    join(&context).await;
+    join_tasks(&context).await;
     watchdog.abort();
     log.iter().for_each(tokio::task::JoinHandle::abort);
     // The end of the stream tells the host that this process has left.
@@ -185,30 +186,30 @@ where
     stopped.cancel();
     // Health watches of the supervisor never end, so the server is aborted.
     health.abort();
-    let left = context.in_flight();
-    tracing::info!(unsettled = left.unsettled, retry_entries = left.retry_entries, clean = outcome.is_ok(), "stopped");
+    let in_flight = context.in_flight();
+    tracing::info!(unsettled = in_flight.unsettled, retry_entries = in_flight.retry_entries, clean = outcome.is_ok(), "stopped");
     outcome
 }
 
-async fn at(time: Option<tokio::time::Instant>) {
-    match time {
-        Some(at) => tokio::time::sleep_until(at).await,
+async fn sleep_until_opt(deadline: Option<tokio::time::Instant>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline).await,
         None => std::future::pending().await,
     }
 }
 
 /// Waits for the tracked tasks until the drain deadline, and at least for [`JOIN_GRACE`].
-async fn join(context: &Context) {
+async fn join_tasks(context: &Context) {
     context.tasks().close();
     let grace = tokio::time::Instant::now() + JOIN_GRACE;
-    let until = context.drain_deadline().map_or(grace, |at| at.max(grace));
-    if tokio::time::timeout_at(until, context.tasks().wait()).await.is_err() {
+    let deadline = context.drain_deadline().map_or(grace, |drain_deadline| drain_deadline.max(grace));
+    if tokio::time::timeout_at(deadline, context.tasks().wait()).await.is_err() {
         tracing::warn!(tasks = context.tasks().len(), "tasks did not end in time");
     }
 }
 
 /// Writes a line to standard error, while there is no log subscriber.
-fn say(line: &str) {
+fn print_stderr(line: &str) {
     drop(writeln!(std::io::stderr(), "{line}"));
 }
 
@@ -221,7 +222,7 @@ mod tests {
     use super::*;
     use crate::launch::Launch;
 
-    async fn drained(closes: bool, time: Duration) -> Result<Exit, Failure> {
+    async fn run_drain(flushes: bool, duration: Duration) -> Result<Exit, Failure> {
         let dir = tempfile::tempdir().unwrap();
         let mut config = Config::default();
         let policy = &mut config.supervisor.daemons.cluster;
@@ -230,22 +231,22 @@ mod tests {
         let context = Context::new(launch, &[], None);
         let main = |context: Context| async move {
             context.begin_drain();
-            if closes {
-                context.closing();
+            if flushes {
+                context.set_flushing();
             }
-            tokio::time::sleep(time).await;
+            tokio::time::sleep(duration).await;
             Ok(())
         };
-        live(context, None, main).await
+        run_in_runtime(context, None, main).await
     }
 
     /// Catalogue row 23.
     #[tokio::test(start_paused = true)]
-    async fn what_is_being_written_is_given_up_only_at_the_hard_limit() {
-        assert_eq!(drained(true, Duration::from_secs(10)).await.unwrap(), Exit::Done);
-        for (closes, time) in [(false, 10), (true, 30)] {
-            let given_up = drained(closes, Duration::from_secs(time)).await.unwrap_err();
-            assert!(given_up.source.to_string().contains("drain deadline passed"), "{given_up:?}");
+    async fn flushing_extends_drain_to_hard_stop_timeout() {
+        assert_eq!(run_drain(true, Duration::from_secs(10)).await.unwrap(), Exit::Success);
+        for (flushes, duration) in [(false, 10), (true, 30)] {
+            let failure = run_drain(flushes, Duration::from_secs(duration)).await.unwrap_err();
+            assert!(failure.source.to_string().contains("drain deadline passed"), "{failure:?}");
         }
     }
 }

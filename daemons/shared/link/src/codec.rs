@@ -10,13 +10,13 @@ use wk_types::{ChannelType, ConnId, DeviceFlag, DeviceLevel, Reason};
 pub enum DecodeError {
     /// The input ends inside a field.
     #[error("frame ends inside field {0}")]
-    Short(&'static str),
+    Truncated(&'static str),
     /// A text is not UTF-8.
     #[error("field {0} is not UTF-8")]
-    Text(&'static str),
+    InvalidUtf8(&'static str),
     /// A field has a value outside its range.
     #[error("field {0} is out of range")]
-    Range(&'static str),
+    OutOfRange(&'static str),
 }
 
 /// Reads fields from the front of a slice.
@@ -30,9 +30,9 @@ macro_rules! read_int {
         /// Reads one little-endian integer.
         ///
         /// # Errors
-        /// [`DecodeError::Short`] when the input ends before it.
+        /// [`DecodeError::Truncated`] when the input ends before it.
         pub fn $name(&mut self, field: &'static str) -> Result<$ty, DecodeError> {
-            let (head, rest) = self.rest.split_first_chunk::<$n>().ok_or(DecodeError::Short(field))?;
+            let (head, rest) = self.rest.split_first_chunk::<$n>().ok_or(DecodeError::Truncated(field))?;
             self.rest = rest;
             Ok(<$ty>::from_le_bytes(*head))
         }
@@ -66,9 +66,9 @@ impl<'a> Reader<'a> {
     /// Reads a fixed array.
     ///
     /// # Errors
-    /// [`DecodeError::Short`] when the input ends before it.
+    /// [`DecodeError::Truncated`] when the input ends before it.
     pub fn array<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N], DecodeError> {
-        let (head, rest) = self.rest.split_first_chunk::<N>().ok_or(DecodeError::Short(field))?;
+        let (head, rest) = self.rest.split_first_chunk::<N>().ok_or(DecodeError::Truncated(field))?;
         self.rest = rest;
         Ok(*head)
     }
@@ -76,9 +76,9 @@ impl<'a> Reader<'a> {
     /// Reads `len` bytes.
     ///
     /// # Errors
-    /// [`DecodeError::Short`] when the input ends before them.
+    /// [`DecodeError::Truncated`] when the input ends before them.
     pub fn take(&mut self, len: usize, field: &'static str) -> Result<&'a [u8], DecodeError> {
-        let (head, rest) = self.rest.split_at_checked(len).ok_or(DecodeError::Short(field))?;
+        let (head, rest) = self.rest.split_at_checked(len).ok_or(DecodeError::Truncated(field))?;
         self.rest = rest;
         Ok(head)
     }
@@ -86,18 +86,18 @@ impl<'a> Reader<'a> {
     /// Reads a text with a `u16` length.
     ///
     /// # Errors
-    /// [`DecodeError::Short`] or [`DecodeError::Text`].
+    /// [`DecodeError::Truncated`] or [`DecodeError::InvalidUtf8`].
     pub fn text(&mut self, field: &'static str) -> Result<&'a str, DecodeError> {
         let len = usize::from(self.u16(field)?);
-        std::str::from_utf8(self.take(len, field)?).map_err(|_| DecodeError::Text(field))
+        std::str::from_utf8(self.take(len, field)?).map_err(|_| DecodeError::InvalidUtf8(field))
     }
 
     /// Reads bytes with a `u32` length.
     ///
     /// # Errors
-    /// [`DecodeError::Short`].
+    /// [`DecodeError::Truncated`].
     pub fn blob(&mut self, field: &'static str) -> Result<&'a [u8], DecodeError> {
-        let len = usize::try_from(self.u32(field)?).map_err(|_| DecodeError::Range(field))?;
+        let len = usize::try_from(self.u32(field)?).map_err(|_| DecodeError::OutOfRange(field))?;
         self.take(len, field)
     }
 }
@@ -121,7 +121,7 @@ pub trait Body<'a>: Sized {
 }
 
 /// Encoding of the last field of a body. It has no length: it ends where the body ends.
-pub trait Tail<'a>: Sized {
+pub trait TailField<'a>: Sized {
     /// Appends the encoded value.
     fn encode_tail(&self, out: &mut BytesMut);
     /// Reads the value from all bytes that are left. `field` is its name in errors.
@@ -131,26 +131,26 @@ pub trait Tail<'a>: Sized {
     fn read_tail(r: &mut Reader<'a>, field: &'static str) -> Result<Self, DecodeError>;
 }
 
-/// Implements [`Body`] for a struct, with its fields in this order: `body!(RecvOut<'a>: conn, ..frame)`. The field after the dots is a [`Tail`].
+/// Implements [`Body`] for a struct, with its fields in this order: `impl_body!(RecvOut<'a>: conn, ..frame)`. The field after the dots is a [`TailField`].
 #[macro_export]
-macro_rules! body {
+macro_rules! impl_body {
     ($type:ty: $($field:ident),+ $(, ..$tail:ident)?) => {
         impl<'a> $crate::codec::Body<'a> for $type {
             fn encode(&self, out: &mut bytes::BytesMut) {
                 $($crate::codec::Body::encode(&self.$field, out);)+
-                $($crate::codec::Tail::encode_tail(&self.$tail, out);)?
+                $($crate::codec::TailField::encode_tail(&self.$tail, out);)?
             }
 
             fn read(r: &mut $crate::codec::Reader<'a>, _field: &'static str) -> Result<Self, $crate::codec::DecodeError> {
                 $(let $field = $crate::codec::Body::read(r, stringify!($field))?;)+
-                $(let $tail = $crate::codec::Tail::read_tail(r, stringify!($tail))?;)?
+                $(let $tail = $crate::codec::TailField::read_tail(r, stringify!($tail))?;)?
                 Ok(Self { $($field,)+ $($tail)? })
             }
         }
     };
 }
 
-macro_rules! integers {
+macro_rules! impl_body_for_ints {
     ($($type:ty)*) => {$(
         impl<'a> Body<'a> for $type {
             fn encode(&self, out: &mut BytesMut) {
@@ -164,9 +164,9 @@ macro_rules! integers {
     )*};
 }
 
-integers!(u8 u16 u32 u64 i64);
+impl_body_for_ints!(u8 u16 u32 u64 i64);
 
-macro_rules! numbers {
+macro_rules! impl_body_for_newtypes {
     ($($type:ident)*) => {$(
         impl<'a> Body<'a> for $type {
             fn encode(&self, out: &mut BytesMut) {
@@ -180,7 +180,7 @@ macro_rules! numbers {
     )*};
 }
 
-numbers!(ChannelType ConnId DeviceFlag DeviceLevel Reason);
+impl_body_for_newtypes!(ChannelType ConnId DeviceFlag DeviceLevel Reason);
 
 impl<'a> Body<'a> for bool {
     fn encode(&self, out: &mut BytesMut) {
@@ -255,7 +255,7 @@ impl<'a, T: Body<'a>> Body<'a> for Vec<T> {
     }
 }
 
-impl<'a> Tail<'a> for &'a [u8] {
+impl<'a> TailField<'a> for &'a [u8] {
     fn encode_tail(&self, out: &mut BytesMut) {
         out.put_slice(self);
     }
@@ -265,13 +265,13 @@ impl<'a> Tail<'a> for &'a [u8] {
     }
 }
 
-impl<'a> Tail<'a> for &'a str {
+impl<'a> TailField<'a> for &'a str {
     fn encode_tail(&self, out: &mut BytesMut) {
         out.put_slice(self.as_bytes());
     }
 
     fn read_tail(r: &mut Reader<'a>, field: &'static str) -> Result<Self, DecodeError> {
-        std::str::from_utf8(r.rest()).map_err(|_| DecodeError::Text(field))
+        std::str::from_utf8(r.rest()).map_err(|_| DecodeError::InvalidUtf8(field))
     }
 }
 
@@ -295,13 +295,13 @@ pub fn put_blob(out: &mut BytesMut, bytes: &[u8]) {
     out.put_slice(bytes);
 }
 
-/// Appends a frame. Its `u32` length is filled in after `body` has written the content.
-pub fn put_framed(out: &mut BytesMut, body: impl FnOnce(&mut BytesMut)) {
-    let at = out.len();
+/// Appends a frame. Its `u32` length is filled in after `write_body` has written the content.
+pub fn put_framed(out: &mut BytesMut, write_body: impl FnOnce(&mut BytesMut)) {
+    let start = out.len();
     out.put_u32_le(0);
-    body(out);
-    let len = u32::try_from(out.len() - at - 4).unwrap_or(u32::MAX);
-    if let Some(slot) = out.get_mut(at..at + 4) {
-        slot.copy_from_slice(&len.to_le_bytes());
+    write_body(out);
+    let len = u32::try_from(out.len() - start - 4).unwrap_or(u32::MAX);
+    if let Some(len_field) = out.get_mut(start..start + 4) {
+        len_field.copy_from_slice(&len.to_le_bytes());
     }
 }

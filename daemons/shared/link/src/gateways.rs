@@ -6,35 +6,35 @@
 use std::collections::BTreeMap;
 
 use wk_rpc::{Row, RowState};
-use wk_types::{Daemon, Incarnation, Place};
+use wk_types::{Daemon, Incarnation, ProcessAddr};
 
 /// One run of a gateway.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Life {
+pub struct GatewayIncarnation {
     /// Node and slot of the gateway.
-    pub place: Place,
+    pub addr: ProcessAddr,
     /// Random id of this run.
     pub incarnation: Incarnation,
 }
 
 /// Sessions that are no longer valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Void {
+pub enum SessionFilter {
     /// Sessions of this run.
-    Life(Life),
-    /// Sessions of every other run at the same place.
-    OtherThan(Life),
-    /// All sessions of the place.
-    Place(Place),
+    Incarnation(GatewayIncarnation),
+    /// Sessions of every other run at the same address.
+    OtherThan(GatewayIncarnation),
+    /// All sessions of the address.
+    Addr(ProcessAddr),
 }
 
-impl Void {
+impl SessionFilter {
     /// True for a session of this run.
-    pub fn hits(self, life: Life) -> bool {
+    pub fn matches(self, gateway: GatewayIncarnation) -> bool {
         match self {
-            Self::Life(void) => void == life,
-            Self::OtherThan(new) => new.place == life.place && new != life,
-            Self::Place(place) => place == life.place,
+            Self::Incarnation(stale) => stale == gateway,
+            Self::OtherThan(new) => new.addr == gateway.addr && new != gateway,
+            Self::Addr(addr) => addr == gateway.addr,
         }
     }
 }
@@ -43,9 +43,9 @@ impl Void {
 #[derive(Debug, Default)]
 pub struct Gateways {
     /// A node table was received.
-    known: bool,
-    live: BTreeMap<Place, Incarnation>,
-    snapshots: BTreeMap<Place, Snapshot>,
+    has_table: bool,
+    live: BTreeMap<ProcessAddr, Incarnation>,
+    snapshots: BTreeMap<ProcessAddr, Snapshot>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -56,68 +56,71 @@ struct Snapshot {
 
 impl Gateways {
     /// Applies a node table and returns the sessions that are no longer valid.
-    pub fn table(&mut self, table: &wk_rpc::Table) -> Vec<Void> {
+    pub fn apply_table(&mut self, table: &wk_rpc::Table) -> Vec<SessionFilter> {
         if table.epoch == 0 {
             return Vec::new();
         }
-        let rows = table.everywhere(Daemon::Gateway).filter(|(_, row)| row.dialable());
-        let live = rows.filter(|(place, row)| self.has_begun(*place, row)).map(|(place, row)| (place, row.incarnation)).collect();
+        let rows = table.rows_on_all_nodes(Daemon::Gateway).filter(|(_, row)| row.is_dialable());
+        let live = rows.filter(|(addr, row)| self.needs_snapshot(*addr, row)).map(|(addr, row)| (addr, row.incarnation)).collect();
         self.set_live(live)
     }
 
     /// False for a gateway that has never been ready, and may never be. It has no clients, so nothing waits for its snapshot.
-    fn has_begun(&self, place: Place, row: &Row) -> bool {
-        let starts = matches!(row.state, RowState::Spawning | RowState::Starting);
+    fn needs_snapshot(&self, addr: ProcessAddr, row: &Row) -> bool {
+        let is_starting = matches!(row.state, RowState::Spawning | RowState::Starting);
         // A restarted supervisor also reports "starting" for a running gateway that it has not reached yet. That gateway may have clients.
-        let may_have_clients = !self.known || self.live.get(&place) == Some(&row.incarnation);
-        !starts || may_have_clients
+        let may_have_clients = !self.has_table || self.live.get(&addr) == Some(&row.incarnation);
+        !is_starting || may_have_clients
     }
 
     /// Sets the running gateways and returns the sessions that are no longer valid.
-    pub fn set_live(&mut self, live: BTreeMap<Place, Incarnation>) -> Vec<Void> {
-        self.known = true;
+    pub fn set_live(&mut self, live: BTreeMap<ProcessAddr, Incarnation>) -> Vec<SessionFilter> {
+        self.has_table = true;
         // Invalidate only the sessions of the run that has ended. Sessions of a newer run stay.
-        let dead = self.live.iter().filter(|(place, incarnation)| live.get(place) != Some(incarnation));
-        let void: Vec<Void> = dead.map(|(place, incarnation)| Void::Life(Life { place: *place, incarnation: *incarnation })).collect();
+        let dead = self.live.iter().filter(|(addr, incarnation)| live.get(addr) != Some(incarnation));
+        let stale: Vec<SessionFilter> = dead
+            .map(|(addr, incarnation)| SessionFilter::Incarnation(GatewayIncarnation { addr: *addr, incarnation: *incarnation }))
+            .collect();
         // A gateway on another node sends its sessions again when that node returns, even in the same run.
-        self.snapshots.retain(|place, snapshot| {
-            place.is_here() || !void.contains(&Void::Life(Life { place: *place, incarnation: snapshot.incarnation }))
+        self.snapshots.retain(|addr, snapshot| {
+            addr.is_local()
+                || !stale.contains(&SessionFilter::Incarnation(GatewayIncarnation { addr: *addr, incarnation: snapshot.incarnation }))
         });
         self.live = live;
-        void
+        stale
     }
 
-    /// Begins a snapshot. All earlier sessions of this gateway's place become invalid.
-    pub fn begin(&mut self, Life { place, incarnation }: Life) -> Void {
-        self.snapshots.insert(place, Snapshot { incarnation, complete: false });
-        Void::Place(place)
+    /// Begins a snapshot. All earlier sessions of this gateway's address become invalid.
+    pub fn begin_snapshot(&mut self, GatewayIncarnation { addr, incarnation }: GatewayIncarnation) -> SessionFilter {
+        self.snapshots.insert(addr, Snapshot { incarnation, complete: false });
+        SessionFilter::Addr(addr)
     }
 
     /// Marks the snapshot of a gateway as complete.
-    pub fn end(&mut self, Life { place, incarnation }: Life) {
-        if let Some(snapshot) = self.snapshots.get_mut(&place).filter(|s| s.incarnation == incarnation) {
+    pub fn end_snapshot(&mut self, GatewayIncarnation { addr, incarnation }: GatewayIncarnation) {
+        if let Some(snapshot) = self.snapshots.get_mut(&addr).filter(|s| s.incarnation == incarnation) {
             snapshot.complete = true;
         }
     }
 
     /// Records that a newer run of a gateway has opened a link. The sessions of its older runs become invalid.
-    pub fn met(&mut self, new: Life) -> Void {
-        self.snapshots.retain(|place, snapshot| *place != new.place || snapshot.incarnation == new.incarnation);
-        Void::OtherThan(new)
+    pub fn on_new_incarnation(&mut self, new: GatewayIncarnation) -> SessionFilter {
+        self.snapshots.retain(|addr, snapshot| *addr != new.addr || snapshot.incarnation == new.incarnation);
+        SessionFilter::OtherThan(new)
     }
 
     /// True when the sessions of this gateway are known.
-    pub fn knows(&self, place: Place) -> bool {
-        self.snapshots.get(&place).is_some_and(|s| s.complete)
+    pub fn has_snapshot(&self, addr: ProcessAddr) -> bool {
+        self.snapshots.get(&addr).is_some_and(|s| s.complete)
     }
 
     /// True when the sessions of every live gateway are known.
-    pub fn complete(&self) -> bool {
-        self.known
+    pub fn is_complete(&self) -> bool {
+        self.has_table
             && self
                 .live
                 .iter()
-                .all(|(place, incarnation)| self.snapshots.get(place).is_some_and(|s| s.complete && s.incarnation == *incarnation))
+                .all(|(addr, incarnation)| self.snapshots.get(addr).is_some_and(|s| s.complete && s.incarnation == *incarnation))
     }
 }
 
@@ -127,57 +130,57 @@ mod tests {
 
     use super::*;
 
-    const GATE: [Place; 2] = [Place::here(0), Place::here(1)];
+    const ADDRS: [ProcessAddr; 2] = [ProcessAddr::local(0), ProcessAddr::local(1)];
 
-    fn life(slot: usize, incarnation: u64) -> Life {
-        Life { place: GATE[slot], incarnation }
+    fn gateway_at(slot: usize, incarnation: u64) -> GatewayIncarnation {
+        GatewayIncarnation { addr: ADDRS[slot], incarnation }
     }
 
     #[test]
-    fn complete_only_with_every_live_gateway() {
-        let mut g = Gateways::default();
-        assert!(!g.complete());
-        assert_eq!(g.set_live(BTreeMap::from([(GATE[0], 10), (GATE[1], 20)])), []);
-        g.begin(life(0, 10));
-        g.end(life(0, 10));
-        assert!(g.knows(GATE[0]) && !g.complete());
-        g.begin(life(1, 20));
-        assert!(!g.complete());
-        g.end(life(1, 20));
-        assert!(g.complete());
+    fn complete_only_with_snapshots_of_all_live_gateways() {
+        let mut gateways = Gateways::default();
+        assert!(!gateways.is_complete());
+        assert_eq!(gateways.set_live(BTreeMap::from([(ADDRS[0], 10), (ADDRS[1], 20)])), []);
+        gateways.begin_snapshot(gateway_at(0, 10));
+        gateways.end_snapshot(gateway_at(0, 10));
+        assert!(gateways.has_snapshot(ADDRS[0]) && !gateways.is_complete());
+        gateways.begin_snapshot(gateway_at(1, 20));
+        assert!(!gateways.is_complete());
+        gateways.end_snapshot(gateway_at(1, 20));
+        assert!(gateways.is_complete());
         // A new run at slot 1: the sessions of the old run are invalid.
-        assert_eq!(g.set_live(BTreeMap::from([(GATE[0], 10), (GATE[1], 21)])), [Void::Life(life(1, 20))]);
-        assert!(!g.complete());
-        g.begin(life(1, 21));
-        g.end(life(1, 21));
-        assert!(g.complete());
-        assert_eq!(g.set_live(BTreeMap::from([(GATE[0], 10)])), [Void::Life(life(1, 21))]);
-        assert!(g.complete());
+        assert_eq!(gateways.set_live(BTreeMap::from([(ADDRS[0], 10), (ADDRS[1], 21)])), [SessionFilter::Incarnation(gateway_at(1, 20))]);
+        assert!(!gateways.is_complete());
+        gateways.begin_snapshot(gateway_at(1, 21));
+        gateways.end_snapshot(gateway_at(1, 21));
+        assert!(gateways.is_complete());
+        assert_eq!(gateways.set_live(BTreeMap::from([(ADDRS[0], 10)])), [SessionFilter::Incarnation(gateway_at(1, 21))]);
+        assert!(gateways.is_complete());
     }
 
     #[test]
-    fn a_gateway_whose_node_was_away_tells_its_sessions_again() {
-        let far = Life { place: Place::new(wk_types::NodeId(2), 0), incarnation: 20 };
-        let with = BTreeMap::from([(GATE[0], 10), (far.place, 20)]);
-        let mut g = Gateways::default();
-        g.set_live(with.clone());
-        for gateway in [life(0, 10), far] {
-            g.begin(gateway);
-            g.end(gateway);
+    fn remote_gateway_needs_new_snapshot_after_node_returns() {
+        let remote = GatewayIncarnation { addr: ProcessAddr::new(wk_types::NodeId(2), 0), incarnation: 20 };
+        let both_live = BTreeMap::from([(ADDRS[0], 10), (remote.addr, 20)]);
+        let mut gateways = Gateways::default();
+        gateways.set_live(both_live.clone());
+        for gateway in [gateway_at(0, 10), remote] {
+            gateways.begin_snapshot(gateway);
+            gateways.end_snapshot(gateway);
         }
-        assert_eq!(g.set_live(BTreeMap::from([(GATE[0], 10)])), [Void::Life(far)]);
-        g.set_live(with);
-        assert!(!g.knows(far.place) && !g.complete());
-        g.begin(far);
-        g.end(far);
-        assert!(g.complete());
+        assert_eq!(gateways.set_live(BTreeMap::from([(ADDRS[0], 10)])), [SessionFilter::Incarnation(remote)]);
+        gateways.set_live(both_live);
+        assert!(!gateways.has_snapshot(remote.addr) && !gateways.is_complete());
+        gateways.begin_snapshot(remote);
+        gateways.end_snapshot(remote);
+        assert!(gateways.is_complete());
     }
 
     #[test]
-    fn nobody_waits_for_a_gateway_that_has_never_been_ready() {
-        let mut g = Gateways::default();
+    fn never_ready_gateway_needs_no_snapshot() {
+        let mut gateways = Gateways::default();
         let mut epoch = 0;
-        let mut table = |incarnation, state: RowState| {
+        let mut is_complete_after = |incarnation, state: RowState| {
             epoch += 1;
             let row = |slot, incarnation, state: RowState| pb::Instance {
                 name: format!("gateway@{slot}"),
@@ -187,33 +190,33 @@ mod tests {
                 ..pb::Instance::default()
             };
             let instances = vec![row(0, 10, RowState::Ready), row(1, incarnation, state)];
-            g.table(&pb::Table { epoch, instances, ..pb::Table::default() }.into());
+            gateways.apply_table(&pb::Table { epoch, instances, ..pb::Table::default() }.into());
             if epoch == 1 {
-                g.begin(life(0, 10));
-                g.end(life(0, 10));
+                gateways.begin_snapshot(gateway_at(0, 10));
+                gateways.end_snapshot(gateway_at(0, 10));
             }
-            g.complete()
+            gateways.is_complete()
         };
-        assert!(!table(19, RowState::Starting), "who has just begun does not know whether it is new");
+        assert!(!is_complete_after(19, RowState::Starting), "who has just begun does not know whether it is new");
         for incarnation in 20..23 {
             for state in [RowState::Spawning, RowState::Starting, RowState::Backoff] {
-                assert!(table(incarnation, state), "{incarnation} {state:?}");
+                assert!(is_complete_after(incarnation, state), "{incarnation} {state:?}");
             }
         }
-        assert!(table(23, RowState::Starting) && !table(23, RowState::Ready));
+        assert!(is_complete_after(23, RowState::Starting) && !is_complete_after(23, RowState::Ready));
         for state in [RowState::Degraded, RowState::Suspect, RowState::Draining, RowState::Stopping] {
-            assert!(!table(23, state), "it may have clients: {state:?}");
+            assert!(!is_complete_after(23, state), "it may have clients: {state:?}");
         }
-        assert!(!table(23, RowState::Starting), "its supervisor is new");
-        assert!(table(24, RowState::Starting));
+        assert!(!is_complete_after(23, RowState::Starting), "its supervisor is new");
+        assert!(is_complete_after(24, RowState::Starting));
     }
 
     #[test]
-    fn a_snapshot_may_come_before_the_table() {
-        let mut g = Gateways::default();
-        g.begin(life(0, 10));
-        g.end(life(0, 10));
-        g.set_live(BTreeMap::from([(GATE[0], 10)]));
-        assert!(g.complete());
+    fn snapshot_may_arrive_before_the_table() {
+        let mut gateways = Gateways::default();
+        gateways.begin_snapshot(gateway_at(0, 10));
+        gateways.end_snapshot(gateway_at(0, 10));
+        gateways.set_live(BTreeMap::from([(ADDRS[0], 10)]));
+        assert!(gateways.is_complete());
     }
 }

@@ -6,25 +6,25 @@ use bytes::{Bytes, BytesMut};
 
 pub use crate::codec::Body;
 
-mod ask;
 mod clock;
 mod conn;
 mod event;
 mod frame;
+mod hook;
 mod message;
 mod notice;
 mod pull;
 
-pub use ask::{Answer, Ask, Device, SendHook, Verdict};
-pub use clock::on_our_clock;
-pub use conn::{Closed, Connack, Connect, Kick, Session, Subscription};
-pub use event::{EditNotice, Event, EventDone, EventOut, MessagesDeleted, Refused};
+pub use clock::to_local_clock;
+pub use conn::{ConnClosed, Connack, Connect, Kick, Session, Subscription};
+pub use event::{EditNotice, Event, EventDone, EventOut, EventRefusal, MessagesDeleted};
 pub use frame::{FrameOut, Receipt};
+pub use hook::{Device, HookDecision, HookRequest, SendHook, Verdict};
 pub use message::{
     ApiSendack, ChannelSend, Deliver, DeviceSend, LongSendack, PersonRulesChanged, Receivers, RecvOut, Recvack, Send, Sendack,
 };
-pub use notice::{Bound, Offline, Online};
-pub use pull::{Found, Pull, Pulled};
+pub use notice::{OfflineNotice, OnlineNotice, UserBindings};
+pub use pull::{PullOutcome, PullRequest, PullResponse};
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $name:ident = $number:literal,)*) => {
@@ -47,7 +47,7 @@ macro_rules! kinds {
 
         impl Kinds {
             /// Kinds that this build understands and announces to its peers.
-            pub const OURS: Self = Self($(1 << $number)|*);
+            pub const SUPPORTED: Self = Self($(1 << $number)|*);
         }
     };
 }
@@ -57,11 +57,11 @@ kinds! {
     Connect = 1,
     /// [`Send`], gateway → user.
     Send = 2,
-    /// [`Closed`], gateway → user.
+    /// [`ConnClosed`], gateway → user.
     Closed = 3,
     /// [`Session`], gateway → push: the connection is authenticated. Also sent to a user worker that did not authenticate it itself.
     SessionUp = 4,
-    /// [`Closed`], gateway → push.
+    /// [`ConnClosed`], gateway → push.
     SessionDown = 5,
     /// No body, gateway → user, push: the following sessions replace all sessions of this gateway.
     SnapshotBegin = 6,
@@ -83,9 +83,9 @@ kinds! {
     RecvOut = 14,
     /// UNTIL 0.4: [`Recvack`], gateway → push.
     Recvack = 15,
-    /// [`Offline`], push → api.
+    /// [`OfflineNotice`], push → api.
     Offline = 16,
-    /// [`Online`], user → api.
+    /// [`OnlineNotice`], user → api.
     Online = 17,
     /// [`Event`], api → channel.
     Event = 18,
@@ -95,23 +95,23 @@ kinds! {
     EventOut = 21,
     /// [`Sendack`], user and channel → gateway; [`ApiSendack`], channel → api.
     Sendack = 23,
-    /// [`Ask`], channel → api and plugin host.
+    /// [`HookRequest`], channel → api and plugin host.
     Ask = 24,
     /// [`Verdict`], api and plugin host → channel.
     Verdict = 25,
-    /// [`Pull`], channel → api.
+    /// [`PullRequest`], channel → api.
     Pull = 26,
-    /// [`Pulled`], api → channel.
+    /// [`PullResponse`], api → channel.
     Pulled = 27,
     /// [`Subscription`], gateway → push.
     Subscribe = 28,
     /// [`Subscription`], gateway → push: the subscription has ended.
     Unsubscribe = 29,
-    /// [`Offline`], push → plugin host: some of the users are bound to plugins.
+    /// [`OfflineNotice`], push → plugin host: some of the users are bound to plugins.
     Receive = 30,
     /// [`SendHook`], plugin host → user and channel.
     SendHook = 31,
-    /// [`Bound`], plugin host → push.
+    /// [`UserBindings`], plugin host → push.
     Bound = 32,
     /// [`EditNotice`], api → channel → push.
     EditNotice = 33,
@@ -139,18 +139,18 @@ impl Kinds {
     }
 
     /// True when the kind is in the set.
-    pub fn has(self, kind: Kind) -> bool {
+    pub fn contains(self, kind: Kind) -> bool {
         self.0 >> (kind as u8) & 1 == 1
     }
 
     /// True when all kinds of `other` are in the set.
-    pub fn has_all(self, other: Self) -> bool {
+    pub fn contains_all(self, other: Self) -> bool {
         self.0 & other.0 == other.0
     }
 
     /// Returns the kinds that are in both sets.
     #[must_use]
-    pub fn and(self, other: Self) -> Self {
+    pub fn intersection(self, other: Self) -> Self {
         Self(self.0 & other.0)
     }
 }

@@ -8,7 +8,7 @@
 //! Parts
 //! - [`codec`], [`item`], [`record`]: the encoding. Frames are inside one `bytes` field, and are decoded without copying.
 //! - [`ring`], [`inbox`]: the two ends as state machines, without sockets and clocks.
-//! - [`sender`], [`receiver`]: run the two ends over Unix sockets, with the [`frames`] of this crate.
+//! - [`sender`], [`receiver`]: run the two ends over Unix sockets, with the [`framing`] of this crate.
 //! - [`blackbox`]: records the item that a receiver is handling. [`quarantine`]: stores items that have crashed a receiver twice.
 //!
 //! Invariants
@@ -17,7 +17,7 @@
 //! - One run of a sender never uses a position twice.
 //! - A receiver gets only the kinds of items that it has announced. So an earlier release never gets an item that it cannot read.
 //!
-//! Two modules are built on links: [`verdicts`] (questions whose answers come over another link), and [`gateways`] (whether the connections of all
+//! Two modules are built on links: [`hook_responses`] (requests whose responses come over another link), and [`gateways`] (whether the connections of all
 //! gateways are known).
 //!
 //! Not included: business rules with timers, and the meaning of items.
@@ -26,11 +26,12 @@
 
 pub mod blackbox;
 pub mod codec;
-pub mod frames;
+pub mod framing;
 pub mod gateways;
-mod heads;
+pub mod hook_responses;
 pub mod inbox;
 pub mod item;
+mod item_header;
 pub mod quarantine;
 pub mod receiver;
 pub mod record;
@@ -39,13 +40,12 @@ pub mod routes;
 pub mod sender;
 #[cfg(test)]
 mod sim;
-pub mod verdicts;
 
-pub use blackbox::{BlackBox, Past};
+pub use blackbox::{BlackBox, PreviousExit};
 pub use codec::DecodeError;
 pub use item::{Kind, Kinds};
 pub use quarantine::Quarantine;
 pub use receiver::{Delivery, Handler, LinkServer, Peer, PeerEvent};
 pub use ring::{Keep, Outgoing, Position};
-pub use routes::Word;
+pub use routes::ResponseValidity;
 pub use sender::{LinkHooks, LinkSet, LinkSetConfig, Preamble};

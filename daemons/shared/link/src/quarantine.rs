@@ -11,7 +11,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use wk_types::InstanceName;
 
-use crate::sender::Poisoned;
+use crate::sender::PoisonedItem;
 
 /// Maximum size of the file. Later items are only logged and counted. Unit: bytes.
 const FILE_BYTES_MAX: u64 = 64 << 20;
@@ -21,19 +21,19 @@ const FILE_BYTES_MAX: u64 = 64 << 20;
 pub struct Quarantine {
     path: Arc<PathBuf>,
     /// Held while a line is written.
-    writing: Arc<Mutex<()>>,
+    write_lock: Arc<Mutex<()>>,
 }
 
 impl Quarantine {
-    /// Creates the handle of the file for the instance `me` in the data folder.
-    pub fn new(data: &Path, me: InstanceName) -> Self {
-        Self { path: Arc::new(data.join("quarantine").join(format!("{me}.jsonl"))), writing: Arc::default() }
+    /// Creates the handle of the file for the instance `instance` in the data folder.
+    pub fn new(data_dir: &Path, instance: InstanceName) -> Self {
+        Self { path: Arc::new(data_dir.join("quarantine").join(format!("{instance}.jsonl"))), write_lock: Arc::default() }
     }
 
     /// Appends a line and returns when it is on disk. A failure is logged, and the item is refused in any case.
-    pub(crate) async fn keep(&self, item: Poisoned) -> Poisoned {
+    pub(crate) async fn store(&self, item: PoisonedItem) -> PoisonedItem {
         let this = self.clone();
-        let line = line(&item, wk_rpc::clock::unix_ms());
+        let line = format_line(&item, wk_rpc::clock::unix_ms());
         let written = tokio::task::spawn_blocking(move || this.append(&line)).await;
         if let Err(err) = written.map_err(io::Error::other).flatten() {
             tracing::error!(%err, path = %self.path.display(), kind = ?item.kind, "poisoned item was not written to quarantine");
@@ -42,7 +42,7 @@ impl Quarantine {
     }
 
     fn append(&self, line: &str) -> io::Result<()> {
-        let _writing = self.writing.lock();
+        let _guard = self.write_lock.lock();
         if let Some(folder) = self.path.parent() {
             std::fs::create_dir_all(folder)?;
         }
@@ -56,8 +56,8 @@ impl Quarantine {
 }
 
 /// Formats the line. Kinds are identifiers and the body is hexadecimal, so nothing needs escaping.
-fn line(item: &Poisoned, unix_ms: i64) -> String {
-    let Poisoned { slot, kind, bucket, body, token } = item;
+fn format_line(item: &PoisonedItem, unix_ms: i64) -> String {
+    let PoisonedItem { slot, kind, bucket, body, token } = item;
     let bucket = bucket.index();
     let head = format!(r#"{{"unix_ms":{unix_ms},"kind":"{kind:?}","receiver_slot":{slot},"bucket":{bucket},"token":{token},"body":""#);
     let digits = body.iter().flat_map(|byte| [byte >> 4, byte & 15]).filter_map(|digit| char::from_digit(u32::from(digit), 16));
@@ -77,29 +77,34 @@ mod tests {
     use crate::item::Kind;
 
     #[tokio::test]
-    async fn one_line_per_item_also_from_several_links() {
+    async fn concurrent_stores_write_one_line_per_item() {
         let dir = tempfile::tempdir().expect("a folder");
         let quarantine = Quarantine::new(dir.path(), InstanceName { daemon: Daemon::Api, slot: 2 });
-        let item =
-            |token| Poisoned { slot: 1, kind: Kind::Deliver, bucket: Bucket::of("x"), body: Bytes::from_static(b"\x00\xffhi"), token };
-        let kept = tokio::join!(quarantine.keep(item(7)), quarantine.keep(item(8)));
-        assert_eq!((kept.0.token, kept.1.token), (7, 8));
+        let item = |token| PoisonedItem {
+            slot: 1,
+            kind: Kind::Deliver,
+            bucket: Bucket::for_key("x"),
+            body: Bytes::from_static(b"\x00\xffhi"),
+            token,
+        };
+        let stored = tokio::join!(quarantine.store(item(7)), quarantine.store(item(8)));
+        assert_eq!((stored.0.token, stored.1.token), (7, 8));
         let text = std::fs::read_to_string(dir.path().join("quarantine/api@2.jsonl")).expect("the file");
         let mut lines: Vec<_> = text.lines().map(|line| line.split_once(",").expect("a time comes first").1).collect();
         lines.sort_unstable();
         let line = |token: u64| {
-            let bucket = Bucket::of("x").index();
+            let bucket = Bucket::for_key("x").index();
             format!(r#""kind":"Deliver","receiver_slot":1,"bucket":{bucket},"token":{token},"body":"00ff6869"}}"#)
         };
         assert_eq!(lines, [line(7), line(8)]);
     }
 
     #[tokio::test]
-    async fn an_item_is_handed_on_also_when_the_disk_fails() {
+    async fn store_returns_the_item_when_the_write_fails() {
         let dir = tempfile::tempdir().expect("a folder");
         std::fs::write(dir.path().join("quarantine"), b"a file where the folder should be").expect("a file");
         let quarantine = Quarantine::new(dir.path(), InstanceName { daemon: Daemon::Api, slot: 0 });
-        let item = Poisoned { slot: 0, kind: Kind::Send, bucket: Bucket::of("x"), body: Bytes::new(), token: 3 };
-        assert_eq!(quarantine.keep(item).await.token, 3);
+        let item = PoisonedItem { slot: 0, kind: Kind::Send, bucket: Bucket::for_key("x"), body: Bytes::new(), token: 3 };
+        assert_eq!(quarantine.store(item).await.token, 3);
     }
 }

@@ -7,8 +7,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use wk_proto::cluster::v1::MessageChange;
 use wk_types::{ChannelType, ConnId, MessageId, MessageSeq};
 
-use crate::body;
 use crate::codec::{Body, DecodeError, Reader, put_blob, put_framed, put_text};
+use crate::impl_body;
 
 /// Size of an encoded message without texts and payload: id, flags, setting, two numbers, five lengths. Unit: bytes.
 const FIXED_BYTES: usize = 8 + 1 + 1 + 4 + 4 + 4 * 2 + 4;
@@ -38,7 +38,7 @@ pub struct Message<'a> {
     pub payload: &'a [u8],
 }
 
-body!(Message<'a>: message_id, flags, setting, expire, client_seq, from_uid, client_msg_no, topic, stream_no, payload);
+impl_body!(Message<'a>: message_id, flags, setting, expire, client_seq, from_uid, client_msg_no, topic, stream_no, payload);
 
 impl<'a> Message<'a> {
     /// Appends the encoded message, without a length.
@@ -98,7 +98,7 @@ impl<'a> ChannelBatch<'a> {
 
     /// Like [`ChannelBatch::encode`], with the connection of each message and the channel id that the sender wrote, so that both survive a crash. The
     /// channel id is empty where receivers can derive it.
-    pub fn encode_sent<'m>(
+    pub fn encode_with_senders<'m>(
         out: &mut BytesMut,
         channel_id: &str,
         channel_type: ChannelType,
@@ -109,12 +109,12 @@ impl<'a> ChannelBatch<'a> {
         Self::encode(out, channel_id, channel_type, messages);
         let senders = senders.take(usize::from(u16::MAX));
         senders.clone().for_each(|(conn, _)| out.put_u64_le(conn.0));
-        if senders.clone().any(|(_, named)| !named.is_empty()) {
-            senders.for_each(|(_, named)| put_text(out, named));
+        if senders.clone().any(|(_, sender_channel_id)| !sender_channel_id.is_empty()) {
+            senders.for_each(|(_, sender_channel_id)| put_text(out, sender_channel_id));
         }
         let len = u32::try_from(out.len() - start - 4).unwrap_or(u32::MAX);
-        if let Some(head) = out.get_mut(start..start + 4) {
-            head.copy_from_slice(&len.to_le_bytes());
+        if let Some(len_field) = out.get_mut(start..start + 4) {
+            len_field.copy_from_slice(&len.to_le_bytes());
         }
     }
 
@@ -141,19 +141,19 @@ impl<'a> ChannelBatch<'a> {
     /// Returns the connection and the channel id of each message, in order; `NONE` and empty if the frame does not have them.
     pub fn senders(&self) -> impl Iterator<Item = (ConnId, &'a str)> + use<'a> {
         let mut r = Reader::new(self.messages);
-        let whole = (0..self.count).all(|_| r.blob("message").is_ok());
-        let mut conns = if whole { r } else { Reader::new(&[]) };
-        let mut named = Reader::new(conns.rest().get(usize::from(self.count) * 8..).unwrap_or_default());
-        (0..self.count).map(move |_| (conns.u64("sender").map_or(ConnId::NONE, ConnId), named.text("named").unwrap_or_default()))
+        let is_valid = (0..self.count).all(|_| r.blob("message").is_ok());
+        let mut conns = if is_valid { r } else { Reader::new(&[]) };
+        let mut channel_ids = Reader::new(conns.rest().get(usize::from(self.count) * 8..).unwrap_or_default());
+        (0..self.count).map(move |_| (conns.u64("sender").map_or(ConnId::NONE, ConnId), channel_ids.text("named").unwrap_or_default()))
     }
 }
 
 /// Size of the time before the message in a stored row. Unit: bytes.
-pub const ROW_HEAD_BYTES: usize = 8;
+pub const ROW_HEADER_BYTES: usize = 8;
 
 /// Encodes the value of a `msg` row: the time of storage as `i64`, then the encoded message.
 pub fn encode_row(timestamp_s: i64, message: &[u8]) -> Vec<u8> {
-    let mut row = Vec::with_capacity(ROW_HEAD_BYTES + message.len());
+    let mut row = Vec::with_capacity(ROW_HEADER_BYTES + message.len());
     row.extend_from_slice(&timestamp_s.to_le_bytes());
     row.extend_from_slice(message);
     row
@@ -170,7 +170,7 @@ pub fn decode_row(row: &[u8]) -> Result<(i64, &[u8]), DecodeError> {
 
 /// A message of the log, as reads and the journal return it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Stored<'a> {
+pub struct StoredMessage<'a> {
     /// Sequence number in the channel's log.
     pub message_seq: MessageSeq,
     /// Time of storage, from the clock of the leader. Unit: s since 1970.
@@ -178,10 +178,10 @@ pub struct Stored<'a> {
     /// The message.
     pub message: Message<'a>,
     /// Its last edit. `None`: the message is as it was sent, or as a hook has changed it.
-    pub edited: Option<Edited>,
+    pub last_edit: Option<EditInfo>,
 }
 
-impl<'a> Stored<'a> {
+impl<'a> StoredMessage<'a> {
     /// Appends one frame with a `msg` row: `u32` length, sequence number, row.
     pub fn encode_from_row(out: &mut BytesMut, seq: MessageSeq, row: &[u8]) {
         put_framed(out, |out| {
@@ -207,12 +207,12 @@ impl<'a> Stored<'a> {
         let (message_seq, row) = Self::read_row(r)?;
         let (timestamp_s, message) = decode_row(row)?;
         let mut r = Reader::new(message);
-        Ok(Self { message_seq, timestamp_s, message: Message::read(&mut r)?, edited: Edited::read(r.rest()) })
+        Ok(Self { message_seq, timestamp_s, message: Message::read(&mut r)?, last_edit: EditInfo::read(r.rest()) })
     }
 
     /// Number of edits of the message.
     pub fn version(&self) -> u32 {
-        self.edited.map_or(0, |edited| edited.version)
+        self.last_edit.map_or(0, |edit| edit.version)
     }
 
     /// Decodes all frames of a reply, in order.
@@ -229,58 +229,58 @@ impl<'a> Stored<'a> {
     }
 }
 
-/// Encodes a message whose payload a hook has changed. `sent` is the [`hash_payload`] of the original payload, which is needed to recognise a
+/// Encodes a message whose payload a hook has changed. `original_hash` is the [`hash_payload`] of the original payload, which is needed to recognise a
 /// duplicate. The hash is appended to the message, and requires feature level 3 (`docs/storage.md` §6).
 ///
 /// [`hash_payload`]: wk_types::hash::hash_payload
-pub fn encode_changed(message: &Message<'_>, sent: Option<u64>) -> Bytes {
-    let mut out = BytesMut::with_capacity(message.encoded_len() + SENT_BYTES);
+pub fn encode_with_original_hash(message: &Message<'_>, original_hash: Option<u64>) -> Bytes {
+    let mut out = BytesMut::with_capacity(message.encoded_len() + ORIGINAL_HASH_BYTES);
     message.encode(&mut out);
-    sent.into_iter().for_each(|sent| out.put_u64_le(sent));
+    original_hash.into_iter().for_each(|original_hash| out.put_u64_le(original_hash));
     out.freeze()
 }
 
 /// Size of the hash after a changed message. Unit: bytes.
-pub const SENT_BYTES: usize = 8;
+pub const ORIGINAL_HASH_BYTES: usize = 8;
 
 /// Returns the hash of the original payload, if a hook has changed it. `encoded` are the bytes from which `message` was read.
-pub fn sent_payload(message: &Message<'_>, encoded: &[u8]) -> Option<u64> {
-    encoded.get(message.encoded_len()..)?.first_chunk().map(|sent| u64::from_le_bytes(*sent))
+pub fn original_payload_hash(message: &Message<'_>, encoded: &[u8]) -> Option<u64> {
+    encoded.get(message.encoded_len()..)?.first_chunk().map(|original_hash| u64::from_le_bytes(*original_hash))
 }
 
-/// Last edit of a message. An edited message is encoded as the message, the hash of its original payload, and this struct ([`EDITED_BYTES`]).
+/// Last edit of a message. An edited message is encoded as the message, the hash of its original payload, and this struct ([`EDIT_INFO_BYTES_MAX`]).
 /// Requires feature level 6 (`docs/storage.md` §6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Edited {
+pub struct EditInfo {
     /// Number of edits, at least 1.
     pub version: u32,
     /// Time of the edit. It is unique within a channel, and increases with each edit. Unit: ms since 1970.
     pub time_ms: i64,
     /// Hash of the edit request, to recognise a repeated request.
-    pub request: u64,
+    pub request_hash: u64,
     /// Who made the edit. Unspecified, and not encoded, for edits before feature level 7.
     pub change: MessageChange,
 }
 
-/// Maximum size of an encoded [`Edited`]. Unit: bytes.
-pub const EDITED_BYTES: usize = 4 + 8 + 8 + 1;
+/// Maximum size of an encoded [`EditInfo`]. Unit: bytes.
+pub const EDIT_INFO_BYTES_MAX: usize = 4 + 8 + 8 + 1;
 
-impl Edited {
+impl EditInfo {
     /// Appends the edit. `out` must already contain the encoded message and the hash of its original payload.
     pub fn encode(&self, out: &mut BytesMut) {
         out.put_u32_le(self.version);
         out.put_i64_le(self.time_ms);
-        out.put_u64_le(self.request);
+        out.put_u64_le(self.request_hash);
         if self.change != MessageChange::Unspecified {
             Body::encode(&self.change, out);
         }
     }
 
     /// Decodes the last edit from the bytes that follow an encoded message. `None`: the message was not edited.
-    pub fn read(behind: &[u8]) -> Option<Self> {
-        let mut r = Reader::new(behind.get(SENT_BYTES..)?);
-        let (version, time_ms, request) = (r.u32("version").ok()?, r.i64("time").ok()?, r.u64("request").ok()?);
-        Some(Self { version, time_ms, request, change: Body::read(&mut r, "change").unwrap_or_default() })
+    pub fn read(trailer: &[u8]) -> Option<Self> {
+        let mut r = Reader::new(trailer.get(ORIGINAL_HASH_BYTES..)?);
+        let (version, time_ms, request_hash) = (r.u32("version").ok()?, r.i64("time").ok()?, r.u64("request").ok()?);
+        Some(Self { version, time_ms, request_hash, change: Body::read(&mut r, "change").unwrap_or_default() })
     }
 }
 
@@ -290,7 +290,7 @@ impl Body<'_> for MessageChange {
     }
 
     fn read(r: &mut Reader<'_>, field: &'static str) -> Result<Self, DecodeError> {
-        Self::try_from(i32::from(r.u8(field)?)).map_err(|_| DecodeError::Range(field))
+        Self::try_from(i32::from(r.u8(field)?)).map_err(|_| DecodeError::OutOfRange(field))
     }
 }
 
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_survives_log_and_read() {
+    fn message_round_trips_through_batch_and_row() {
         let message = encode_message(&sample(b"hi"));
         let mut out = BytesMut::new();
         ChannelBatch::encode(&mut out, "bob@ann", ChannelType::PERSON, [&message[..], &message[..]].into_iter());
@@ -332,29 +332,41 @@ mod tests {
         for bytes in batch.messages() {
             let row = encode_row(55, bytes.expect("own bytes"));
             let mut reply = BytesMut::new();
-            Stored::encode_from_row(&mut reply, 4, &row);
-            let all = Stored::read_all(&reply).expect("own bytes");
-            assert_eq!(all, [Stored { message_seq: 4, timestamp_s: 55, message: sample(b"hi"), edited: None }]);
+            StoredMessage::encode_from_row(&mut reply, 4, &row);
+            let all = StoredMessage::read_all(&reply).expect("own bytes");
+            assert_eq!(all, [StoredMessage { message_seq: 4, timestamp_s: 55, message: sample(b"hi"), last_edit: None }]);
         }
     }
 
     #[test]
-    fn a_batch_names_its_senders_or_none() {
+    fn batch_senders_are_optional() {
         let message = encode_message(&sample(b"hi"));
-        let two = || [&message[..], &message[..]].into_iter();
+        let two_messages = || [&message[..], &message[..]].into_iter();
         let mut out = BytesMut::new();
-        ChannelBatch::encode_sent(&mut out, "g", ChannelType::GROUP, two(), [(ConnId(7), ""), (ConnId::NONE, "")].into_iter());
-        ChannelBatch::encode(&mut out, "g", ChannelType::GROUP, two());
-        ChannelBatch::encode_sent(&mut out, "ann@bot", ChannelType::AGENT, two(), [(ConnId(7), "bot"), (ConnId(8), "")].into_iter());
+        ChannelBatch::encode_with_senders(
+            &mut out,
+            "g",
+            ChannelType::GROUP,
+            two_messages(),
+            [(ConnId(7), ""), (ConnId::NONE, "")].into_iter(),
+        );
+        ChannelBatch::encode(&mut out, "g", ChannelType::GROUP, two_messages());
+        ChannelBatch::encode_with_senders(
+            &mut out,
+            "ann@bot",
+            ChannelType::AGENT,
+            two_messages(),
+            [(ConnId(7), "bot"), (ConnId(8), "")].into_iter(),
+        );
         let mut r = Reader::new(&out);
-        let sent = ChannelBatch::read(&mut r).expect("own bytes");
-        assert_eq!(sent.messages().collect::<Result<Vec<_>, _>>().expect("own bytes"), two().collect::<Vec<_>>());
-        assert_eq!(sent.senders().collect::<Vec<_>>(), [(ConnId(7), ""), (ConnId::NONE, "")]);
-        let silent = ChannelBatch::read(&mut r).expect("own bytes");
-        assert_eq!(silent.senders().collect::<Vec<_>>(), [(ConnId::NONE, ""); 2]);
-        let named = ChannelBatch::read(&mut r).expect("own bytes");
+        let with_conns = ChannelBatch::read(&mut r).expect("own bytes");
+        assert_eq!(with_conns.messages().collect::<Result<Vec<_>, _>>().expect("own bytes"), two_messages().collect::<Vec<_>>());
+        assert_eq!(with_conns.senders().collect::<Vec<_>>(), [(ConnId(7), ""), (ConnId::NONE, "")]);
+        let without_senders = ChannelBatch::read(&mut r).expect("own bytes");
+        assert_eq!(without_senders.senders().collect::<Vec<_>>(), [(ConnId::NONE, ""); 2]);
+        let with_channel_ids = ChannelBatch::read(&mut r).expect("own bytes");
         assert!(r.is_empty());
-        assert_eq!(named.senders().collect::<Vec<_>>(), [(ConnId(7), "bot"), (ConnId(8), "")]);
+        assert_eq!(with_channel_ids.senders().collect::<Vec<_>>(), [(ConnId(7), "bot"), (ConnId(8), "")]);
     }
 
     #[test]
@@ -365,43 +377,51 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_message_remembers_what_was_sent() {
+    fn changed_message_stores_the_original_hash() {
         let message = sample(b"ho");
-        let sent = wk_types::hash::hash_payload(b"hi");
-        let changed = encode_changed(&message, Some(sent));
-        assert_eq!(message.encoded_len() + SENT_BYTES, changed.len());
-        assert_eq!((Message::decode(&changed), sent_payload(&message, &changed)), (Ok(message), Some(sent)));
-        let plain = encode_changed(&message, None);
-        assert_eq!((&plain, sent_payload(&message, &plain)), (&encode_message(&message), None));
+        let original_hash = wk_types::hash::hash_payload(b"hi");
+        let changed = encode_with_original_hash(&message, Some(original_hash));
+        assert_eq!(message.encoded_len() + ORIGINAL_HASH_BYTES, changed.len());
+        assert_eq!((Message::decode(&changed), original_payload_hash(&message, &changed)), (Ok(message), Some(original_hash)));
+        let plain = encode_with_original_hash(&message, None);
+        assert_eq!((&plain, original_payload_hash(&message, &plain)), (&encode_message(&message), None));
         let hex: String = encode_row(0x0102, &changed).iter().map(|b| format!("{b:02x}")).collect();
         assert_eq!(hex, include_str!("../testdata/record/v1/changed.hex").trim());
     }
 
     #[test]
-    fn an_edited_message_remembers_what_was_sent_and_its_last_edit() {
-        let (message, sent) = (sample(b"ho"), wk_types::hash::hash_payload(b"hi"));
-        let edit = Edited { version: 2, time_ms: 1_789_300_800_000, request: 9, change: MessageChange::Unspecified };
-        let mut edited = BytesMut::from(&encode_changed(&message, Some(sent))[..]);
-        assert_eq!(Edited::read(&edited[message.encoded_len()..]), None, "a hook is no editor");
+    fn edited_message_stores_original_hash_and_last_edit() {
+        let (message, original_hash) = (sample(b"ho"), wk_types::hash::hash_payload(b"hi"));
+        let edit = EditInfo { version: 2, time_ms: 1_789_300_800_000, request_hash: 9, change: MessageChange::Unspecified };
+        let mut edited = BytesMut::from(&encode_with_original_hash(&message, Some(original_hash))[..]);
+        assert_eq!(EditInfo::read(&edited[message.encoded_len()..]), None, "a hook is no editor");
         edit.encode(&mut edited);
-        assert_eq!(edited.len(), message.encoded_len() + SENT_BYTES + EDITED_BYTES - 1);
-        assert_eq!((Message::decode(&edited), sent_payload(&message, &edited)), (Ok(message), Some(sent)));
+        assert_eq!(edited.len(), message.encoded_len() + ORIGINAL_HASH_BYTES + EDIT_INFO_BYTES_MAX - 1);
+        assert_eq!((Message::decode(&edited), original_payload_hash(&message, &edited)), (Ok(message), Some(original_hash)));
         let (row, mut reply) = (encode_row(0x0102, &edited), BytesMut::new());
-        Stored::encode_from_row(&mut reply, 4, &row);
-        assert_eq!(Stored::read_all(&reply), Ok(vec![Stored { message_seq: 4, timestamp_s: 0x0102, message, edited: Some(edit) }]));
+        StoredMessage::encode_from_row(&mut reply, 4, &row);
+        assert_eq!(
+            StoredMessage::read_all(&reply),
+            Ok(vec![StoredMessage { message_seq: 4, timestamp_s: 0x0102, message, last_edit: Some(edit) }])
+        );
         let hex: String = row.iter().map(|b| format!("{b:02x}")).collect();
         assert_eq!(hex, include_str!("../testdata/record/v1/edited.hex").trim());
-        let (with_editor, mut tail) = (Edited { change: MessageChange::BackendEdit, ..edit }, BytesMut::from(&[0; SENT_BYTES][..]));
+        let (with_editor, mut tail) =
+            (EditInfo { change: MessageChange::BackendEdit, ..edit }, BytesMut::from(&[0; ORIGINAL_HASH_BYTES][..]));
         with_editor.encode(&mut tail);
-        assert_eq!(tail[SENT_BYTES..], [&edited[message.encoded_len() + SENT_BYTES..], &[2]].concat(), "the editor is one more byte");
-        assert_eq!(Edited::read(&tail), Some(with_editor));
+        assert_eq!(
+            tail[ORIGINAL_HASH_BYTES..],
+            [&edited[message.encoded_len() + ORIGINAL_HASH_BYTES..], &[2]].concat(),
+            "the editor is one more byte"
+        );
+        assert_eq!(EditInfo::read(&tail), Some(with_editor));
     }
 
     #[test]
-    fn broken_bytes_are_errors() {
+    fn truncated_message_is_an_error() {
         let message = encode_message(&sample(b"hi"));
-        for cut in 0..message.len() {
-            assert!(Message::decode(&message[..cut]).is_err());
+        for len in 0..message.len() {
+            assert!(Message::decode(&message[..len]).is_err());
         }
     }
 }

@@ -11,19 +11,19 @@ use bytes::{Bytes, BytesMut};
 use wk_types::Bucket;
 use wk_types::limits::BATCH_BYTES_MAX;
 
-use crate::heads::{FLAG_AWAITED, FLAG_CONFIRM, FLAG_REPLAY, put_gap, put_item};
 use crate::inbox::Report;
 use crate::item::{Kind, Kinds};
+use crate::item_header::{FLAG_AWAITED, FLAG_CONFIRM, FLAG_REPLAY, put_gap, put_item};
 use crate::routes::BucketSet;
 
-mod deaths;
 mod handover;
+mod poison;
 mod window;
 
-pub use deaths::{DEATHS_MAX, PoisonedItem};
+pub use poison::{CRASHES_MAX, PoisonedEntry};
 pub use window::Window;
 
-use deaths::SUSPECTS_TOGETHER;
+use poison::SUSPECT_GROUP_SIZE;
 
 /// Position of an item on a link, from 1. One run of a sender never uses a position twice. 0: an item outside the ring (of a preamble).
 pub type Position = u64;
@@ -33,7 +33,7 @@ pub type Position = u64;
 pub enum Keep {
     /// Done when the receiver has the item. If the receiver dies, losing the item does little harm.
     UntilReceived,
-    /// Like [`Keep::UntilReceived`], but an answer to a client waits for the item, so the receiver confirms it at once.
+    /// Like [`Keep::UntilReceived`], but a response to a client waits for the item, so the receiver confirms it at once.
     UntilConfirmed,
     /// Done when the item is settled: its outcome survives the death of the receiver.
     UntilSettled,
@@ -54,29 +54,29 @@ pub struct Outgoing {
 
 /// Whether the receiver has restarted since the previous stream, and why.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Meets {
+pub enum Restart {
     /// The same run as on the previous stream.
-    Same,
+    NotRestarted,
     /// A new run. No item of this link caused the end of the previous one: it drained, or died of an item of another sender.
     Blameless,
     /// A new run. The previous one died. The value is the position of the item that it was handling, if known.
-    AfterDeath(Option<Position>),
+    AfterCrash(Option<Position>),
 }
 
 /// A batch asks for a report only when at least this many items are in flight. A quiet link then needs few reports.
 /// On a busy link the reports return the credit, which determines how many items are collected into one batch.
-const UNASKED_ITEMS: usize = 8;
-/// Size of the items that can be in flight before a batch asks for a report, see [`UNASKED_ITEMS`]. Unit: bytes.
-const UNASKED_BYTES: usize = 16 << 10;
+const REPORT_THRESHOLD_ITEMS: usize = 8;
+/// Size of the items that can be in flight before a batch asks for a report, see [`REPORT_THRESHOLD_ITEMS`]. Unit: bytes.
+const REPORT_THRESHOLD_BYTES: usize = 16 << 10;
 
 /// RECVACK items wait briefly for further items, unless this many of them are waiting.
-const TOGETHER: usize = 16;
+const RECVACK_BATCH_ITEMS: usize = 16;
 
 /// Notification for the owner when an entry is done.
 #[derive(Debug)]
-pub enum Then {
+pub enum Completion {
     /// No notification.
-    Silence,
+    Ignore,
     /// Calls the done callback with this token, never 0.
     Token(u64),
     /// Wakes a waiting task. The channel is dropped if the item can never be done.
@@ -89,30 +89,30 @@ struct Entry {
     bucket: Bucket,
     keep: Keep,
     /// Number of receivers that died while they had the item.
-    deaths: u8,
+    crash_count: u8,
     done: bool,
     /// True for an item for the owner of the bucket, false for an item for this slot only.
     routed: bool,
     /// A previous owner of the bucket may have seen the item.
-    seen: bool,
+    is_replay: bool,
     body: Bytes,
-    then: Then,
+    completion: Completion,
 }
 
 impl Entry {
-    fn new(Outgoing { bucket, kind, body, keep }: Outgoing, then: Then) -> Self {
-        Self { kind, bucket, keep, deaths: 0, done: false, routed: false, seen: false, body, then }
+    fn new(Outgoing { bucket, kind, body, keep }: Outgoing, completion: Completion) -> Self {
+        Self { kind, bucket, keep, crash_count: 0, done: false, routed: false, is_replay: false, body, completion }
     }
 
-    /// Returns the flags of the item in a batch. `sent` is true if the item was sent before.
-    fn flags(&self, sent: bool) -> u8 {
-        let waits = self.keep == Keep::UntilConfirmed || matches!(self.then, Then::Waiter(_));
-        let awaited = match (waits, self.keep) {
+    /// Returns the flags of the item in a batch. `was_sent` is true if the item was sent before.
+    fn flags(&self, was_sent: bool) -> u8 {
+        let is_awaited = self.keep == Keep::UntilConfirmed || matches!(self.completion, Completion::Waiter(_));
+        let wait_flag = match (is_awaited, self.keep) {
             (false, _) => 0,
             (true, Keep::UntilSettled) => FLAG_AWAITED,
             (true, _) => FLAG_CONFIRM,
         };
-        awaited | if sent || self.seen { FLAG_REPLAY } else { 0 }
+        wait_flag | if was_sent || self.is_replay { FLAG_REPLAY } else { 0 }
     }
 }
 
@@ -126,7 +126,7 @@ pub struct Batch {
     /// Encoded items.
     pub items: Bytes,
     /// True when the batch asks for a report. It then uses credit.
-    pub ask: bool,
+    pub wants_report: bool,
 }
 
 /// Unfinished items for one slot.
@@ -138,17 +138,17 @@ pub struct Ring {
     /// Next position to send on the current stream.
     next: Position,
     /// Highest position that was sent on any stream.
-    sent_ever: Position,
+    highest_sent: Position,
     /// Highest position that the current run of the receiver has confirmed.
     received: Position,
     /// Last positions of the batches in flight that have asked for a report.
     in_flight: VecDeque<Position>,
     /// Size of the items sent since the last such batch. Unit: bytes.
-    unasked_bytes: usize,
+    bytes_since_request: usize,
     /// Items up to this position are sent in small groups, because one of them may have killed several receivers.
-    suspect_to: Position,
+    last_suspect: Position,
     /// Size of these groups.
-    suspects_together: usize,
+    suspect_group_size: usize,
     bytes: usize,
     unsettled: u64,
     window: Window,
@@ -167,12 +167,12 @@ impl Ring {
             entries: VecDeque::new(),
             base: 1,
             next: 1,
-            sent_ever: 0,
+            highest_sent: 0,
             received: 0,
             in_flight: VecDeque::new(),
-            unasked_bytes: 0,
-            suspect_to: 0,
-            suspects_together: SUSPECTS_TOGETHER,
+            bytes_since_request: 0,
+            last_suspect: 0,
+            suspect_group_size: SUSPECT_GROUP_SIZE,
             bytes: 0,
             unsettled: 0,
             window,
@@ -180,13 +180,13 @@ impl Ring {
     }
 
     /// Appends an item and returns its position.
-    pub fn push(&mut self, item: Outgoing, then: Then) -> Position {
-        self.append(Entry::new(item, then))
+    pub fn push(&mut self, item: Outgoing, completion: Completion) -> Position {
+        self.append(Entry::new(item, completion))
     }
 
-    /// Appends an item for the owner of its bucket. `seen`: a previous owner may have seen the item.
-    pub fn push_routed(&mut self, item: Outgoing, then: Then, seen: bool) -> Position {
-        self.append(Entry { routed: true, seen, ..Entry::new(item, then) })
+    /// Appends an item for the owner of its bucket. `is_replay`: a previous owner may have seen the item.
+    pub fn push_routed(&mut self, item: Outgoing, completion: Completion, is_replay: bool) -> Position {
+        self.append(Entry { routed: true, is_replay, ..Entry::new(item, completion) })
     }
 
     fn append(&mut self, entry: Entry) -> Position {
@@ -198,32 +198,32 @@ impl Ring {
 
     /// Removes the routed items (those for the owner of a bucket) in order, because the receiver will not return.
     /// The flag of each item is true if a receiver may have seen it.
-    pub fn take_back(&mut self) -> Vec<(Outgoing, Then, bool)> {
-        let mut back = Vec::new();
+    pub fn take_routed(&mut self) -> Vec<(Outgoing, Completion, bool)> {
+        let mut routed = Vec::new();
         for position in self.base..self.end() {
-            let sent = position <= self.sent_ever;
+            let was_sent = position <= self.highest_sent;
             let Some(entry) = self.entry(position).filter(|e| !e.done && e.routed) else { continue };
-            let seen = sent || entry.seen;
-            back.extend(self.take(position).map(|(item, then)| (item, then, seen)));
+            let is_replay = was_sent || entry.is_replay;
+            routed.extend(self.take(position).map(|(item, completion)| (item, completion, is_replay)));
         }
-        self.drop_done();
-        back
+        self.pop_done();
+        routed
     }
 
     /// Removes an item that is not done.
-    fn take(&mut self, position: Position) -> Option<(Outgoing, Then)> {
+    fn take(&mut self, position: Position) -> Option<(Outgoing, Completion)> {
         let entry = self.entry(position).filter(|e| !e.done)?;
         let item = Outgoing { bucket: entry.bucket, kind: entry.kind, body: entry.body.clone(), keep: entry.keep };
         Some((item, self.finish(position)))
     }
 
     /// Removes unsent items whose kind the receiver does not support. Waiting would not help, because a restart runs the same release.
-    pub fn leave_out(&mut self, known: Kinds) -> Vec<(Outgoing, Then)> {
-        let mut left: Vec<Position> = (self.next..self.end()).collect();
-        left.retain(|position| self.entry(*position).is_some_and(|entry| !known.has(entry.kind)));
-        let left = left.into_iter().filter_map(|position| self.take(position)).collect();
-        self.drop_done();
-        left
+    pub fn remove_unsupported(&mut self, supported: Kinds) -> Vec<(Outgoing, Completion)> {
+        let mut removed: Vec<Position> = (self.next..self.end()).collect();
+        removed.retain(|position| self.entry(*position).is_some_and(|entry| !supported.contains(entry.kind)));
+        let removed = removed.into_iter().filter_map(|position| self.take(position)).collect();
+        self.pop_done();
+        removed
     }
 
     /// Next free position.
@@ -252,8 +252,8 @@ impl Ring {
     }
 
     /// True when an item of one of these buckets is not done.
-    pub fn owes(&self, buckets: &BucketSet) -> bool {
-        self.entries.iter().any(|e| !e.done && buckets.has(e.bucket))
+    pub fn has_pending_in(&self, buckets: &BucketSet) -> bool {
+        self.entries.iter().any(|e| !e.done && buckets.contains(e.bucket))
     }
 
     /// Lowest position that is still held. All lower ones are done.
@@ -263,22 +263,22 @@ impl Ring {
 
     /// Begins a stream. `received` is the highest position that this run of the receiver has. Items that an earlier run had not settled are sent
     /// again. If an item has crashed the receiver repeatedly, it is removed from the ring and returned.
-    pub fn on_stream(&mut self, received: Position, meets: Meets) -> Option<PoisonedItem> {
+    pub fn on_stream(&mut self, received: Position, restart: Restart) -> Option<PoisonedEntry> {
         self.in_flight.clear();
-        self.unasked_bytes = 0;
+        self.bytes_since_request = 0;
         let mut poisoned = None;
-        if let Meets::AfterDeath(handling) = meets {
-            poisoned = self.count_deaths(handling);
+        if let Restart::AfterCrash(in_progress) = restart {
+            poisoned = self.record_crash(in_progress);
         }
-        if meets == Meets::Same {
-            let received = received.min(self.sent_ever).max(self.base - 1);
+        if restart == Restart::NotRestarted {
+            let received = received.min(self.highest_sent).max(self.base - 1);
             self.received = received;
             self.next = received + 1;
         } else {
             self.received = self.base - 1;
             self.next = self.base;
         }
-        self.drop_done();
+        self.pop_done();
         self.check();
         poisoned
     }
@@ -290,15 +290,15 @@ impl Ring {
 
     /// True when only a few items wait and none is urgent, so that more items can join them.
     #[must_use]
-    pub fn has_time(&self) -> bool {
-        let sent = usize::try_from(self.next - self.base).unwrap_or(usize::MAX);
-        let waiting = self.entries.len().saturating_sub(sent);
-        (1..TOGETHER).contains(&waiting)
+    pub fn can_delay(&self) -> bool {
+        let sent_count = usize::try_from(self.next - self.base).unwrap_or(usize::MAX);
+        let waiting = self.entries.len().saturating_sub(sent_count);
+        (1..RECVACK_BATCH_ITEMS).contains(&waiting)
             && self.entries.iter().rev().take(waiting).all(|entry| matches!(entry.kind, Kind::Recvack | Kind::Receipts))
     }
 
     /// True when an item waits and there is credit for it.
-    pub fn may_send(&self) -> bool {
+    pub fn can_send(&self) -> bool {
         self.in_flight.len() < self.window.batches && self.next < self.end()
     }
 
@@ -315,58 +315,60 @@ impl Ring {
         if first >= self.end() {
             return None;
         }
-        let items_max = if first <= self.suspect_to { self.suspects_together.min(self.window.items) } else { self.window.items };
-        let last_max = if first <= self.suspect_to { self.suspect_to } else { Position::MAX };
-        if self.base <= self.suspect_to && self.suspect_is_out(first) {
+        let items_max = if first <= self.last_suspect { self.suspect_group_size.min(self.window.items) } else { self.window.items };
+        let last_max = if first <= self.last_suspect { self.last_suspect } else { Position::MAX };
+        if self.base <= self.last_suspect && self.has_suspect_in_flight(first) {
             return None;
         }
         let mut items = BytesMut::new();
-        let mut gap_at = None;
+        let mut gap_offset = None;
         let mut count: u32 = 0;
         let mut position = first;
         while position < self.end() && position <= last_max && (count as usize) < items_max && items.len() < BATCH_BYTES_MAX {
-            let sent = position <= self.sent_ever;
+            let was_sent = position <= self.highest_sent;
             let Some(entry) = self.entry(position) else { break };
             if entry.done {
-                put_gap(&mut items, &mut gap_at);
+                put_gap(&mut items, &mut gap_offset);
             } else {
                 if count > 0 && items.len() + entry.body.len() > BATCH_BYTES_MAX {
                     break;
                 }
-                put_item(&mut items, entry.kind as u8, entry.flags(sent), entry.bucket, &entry.body);
-                gap_at = None;
+                put_item(&mut items, entry.kind as u8, entry.flags(was_sent), entry.bucket, &entry.body);
+                gap_offset = None;
                 count += 1;
             }
             position += 1;
         }
         let last = position - 1;
         self.next = position;
-        self.sent_ever = self.sent_ever.max(last);
-        let ask = self.asks(last, items.len());
+        self.highest_sent = self.highest_sent.max(last);
+        let wants_report = self.should_request_report(last, items.len());
         self.check();
-        Some(Batch { first, count, items: items.freeze(), ask })
+        Some(Batch { first, count, items: items.freeze(), wants_report })
     }
 
     /// Decides whether the batch that ends at `last` asks for a report. If so, it uses credit.
-    fn asks(&mut self, last: Position, bytes: usize) -> bool {
-        self.unasked_bytes += bytes;
-        let heard_or_asked = self.in_flight.back().copied().unwrap_or(0).max(self.received);
-        let items = usize::try_from(last - heard_or_asked).unwrap_or(usize::MAX);
-        let ask = items >= UNASKED_ITEMS.min(self.window.items) || self.unasked_bytes >= UNASKED_BYTES || last <= self.suspect_to;
-        if ask {
+    fn should_request_report(&mut self, last: Position, bytes: usize) -> bool {
+        self.bytes_since_request += bytes;
+        let last_covered = self.in_flight.back().copied().unwrap_or(0).max(self.received);
+        let items = usize::try_from(last - last_covered).unwrap_or(usize::MAX);
+        let wants_report = items >= REPORT_THRESHOLD_ITEMS.min(self.window.items)
+            || self.bytes_since_request >= REPORT_THRESHOLD_BYTES
+            || last <= self.last_suspect;
+        if wants_report {
             self.in_flight.push_back(last);
-            self.unasked_bytes = 0;
+            self.bytes_since_request = 0;
         }
-        ask
+        wants_report
     }
 
     /// Applies a report of the receiver. `done` gets the notifications for the owner. For an item that failed, the channel of its waiter is dropped.
-    pub fn on_report(&mut self, report: &Report, done: &mut Vec<Then>) {
+    pub fn on_report(&mut self, report: &Report, done: &mut Vec<Completion>) {
         for &position in &report.failed {
             if let Some(entry) = self.entry(position)
-                && matches!(entry.then, Then::Waiter(_))
+                && matches!(entry.completion, Completion::Waiter(_))
             {
-                entry.then = Then::Silence;
+                entry.completion = Completion::Ignore;
             }
         }
         let received = report.received.min(self.next.saturating_sub(1));
@@ -384,41 +386,41 @@ impl Ring {
                 }
             }
         }
-        self.drop_done();
+        self.pop_done();
         self.check();
     }
 
     /// Settles an item that the owner knows to be done. Returns true if it was not done before.
     pub fn settle(&mut self, position: Position) -> bool {
-        let owed = self.entry(position).is_some_and(|e| !e.done);
-        if owed {
+        let was_pending = self.entry(position).is_some_and(|e| !e.done);
+        if was_pending {
             self.finish(position);
-            self.drop_done();
+            self.pop_done();
         }
-        owed
+        was_pending
     }
 
     /// Marks an entry as done, frees its body and returns its notification.
-    fn finish(&mut self, position: Position) -> Then {
-        let Some(entry) = self.entry(position) else { return Then::Silence };
+    fn finish(&mut self, position: Position) -> Completion {
+        let Some(entry) = self.entry(position) else { return Completion::Ignore };
         entry.done = true;
         let body = std::mem::take(&mut entry.body);
-        let then = std::mem::replace(&mut entry.then, Then::Silence);
-        let kept = u64::from(entry.keep == Keep::UntilSettled);
+        let completion = std::mem::replace(&mut entry.completion, Completion::Ignore);
+        let was_unsettled = u64::from(entry.keep == Keep::UntilSettled);
         self.bytes -= body.len();
-        self.unsettled -= kept;
-        then
+        self.unsettled -= was_unsettled;
+        completion
     }
 
     /// Removes all items, because the receiver will not return.
-    pub fn clear(&mut self) -> Vec<(Outgoing, Then)> {
-        let left = (self.base..self.end()).filter_map(|position| self.take(position)).collect();
+    pub fn clear(&mut self) -> Vec<(Outgoing, Completion)> {
+        let removed = (self.base..self.end()).filter_map(|position| self.take(position)).collect();
         self.in_flight.clear();
-        self.drop_done();
-        left
+        self.pop_done();
+        removed
     }
 
-    fn drop_done(&mut self) {
+    fn pop_done(&mut self) {
         while self.entries.front().is_some_and(|e| e.done) {
             self.entries.pop_front();
             self.base += 1;

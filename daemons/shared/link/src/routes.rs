@@ -8,9 +8,9 @@
 //! INVARIANT: an item never overtakes an earlier one of its bucket, whichever process owns the bucket.
 
 use wk_rpc::Table;
-use wk_types::{BUCKETS, Bucket, Daemon, Place};
+use wk_types::{BUCKETS, Bucket, Daemon, ProcessAddr};
 
-use crate::ring::{Outgoing, Ring, Then};
+use crate::ring::{Completion, Outgoing, Ring};
 
 /// A set of buckets.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,16 +19,16 @@ pub struct BucketSet([u64; WORDS]);
 const WORDS: usize = BUCKETS as usize / 64;
 
 impl BucketSet {
-    /// Returns the buckets for which `member` is true.
+    /// Returns the buckets for which `is_member` is true.
     #[must_use]
-    pub fn of(member: impl Fn(Bucket) -> bool) -> Self {
+    pub fn from_fn(is_member: impl Fn(Bucket) -> bool) -> Self {
         let mut buckets = Bucket::all();
-        let word = |_| (0..64).fold(0, |bits, bit| bits | u64::from(buckets.next().is_some_and(&member)) << bit);
+        let word = |_| (0..64).fold(0, |bits, bit| bits | u64::from(buckets.next().is_some_and(&is_member)) << bit);
         Self(std::array::from_fn(word))
     }
 
     /// True when the bucket is in the set.
-    pub fn has(&self, bucket: Bucket) -> bool {
+    pub fn contains(&self, bucket: Bucket) -> bool {
         let index = usize::from(bucket.index());
         self.0.get(index / 64).is_some_and(|word| word >> (index % 64) & 1 == 1)
     }
@@ -39,26 +39,26 @@ impl BucketSet {
     }
 }
 
-/// Validity of an answer that a process gave about a key.
+/// Validity of a response that a process gave about a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Word {
+pub enum ResponseValidity {
     /// Valid: the process owns the key.
-    Good,
+    Valid,
     /// Valid, but the key is moving, so the next owner must be informed.
-    Last,
+    Moving,
     /// Invalid: the process no longer owns the key, perhaps because its node is down. The next owner decides again about everything that was not
     /// settled.
-    Void,
+    Stale,
 }
 
 /// An item that waits for an owner. The flag is true when a previous owner may have seen it.
-pub(crate) type Waiting = (Outgoing, Then, bool);
+pub(crate) type WaitingItem = (Outgoing, Completion, bool);
 
-impl Routes<Waiting> {
+impl Routes<WaitingItem> {
     /// Takes over the items of a receiver that will not return. Items for the owners of buckets wait here, before newer ones. Returns the items that
     /// were for this receiver only.
-    pub(crate) fn inherit(&mut self, ring: &mut Ring) -> Vec<(Outgoing, Then)> {
-        self.wait_first(ring.take_back().into_iter().map(|waiting| (waiting.0.bucket, waiting)));
+    pub(crate) fn reclaim_from(&mut self, ring: &mut Ring) -> Vec<(Outgoing, Completion)> {
+        self.prepend_waiting(ring.take_routed().into_iter().map(|waiting| (waiting.0.bucket, waiting)));
         ring.clear()
     }
 }
@@ -67,9 +67,9 @@ impl Routes<Waiting> {
 #[derive(Debug)]
 pub(crate) struct Routes<T> {
     /// Owner of each bucket. `None` before the first table, and when the node of the owner is down.
-    owners: Box<[Option<Place>]>,
+    owners: Box<[Option<ProcessAddr>]>,
     /// True after the first table.
-    known: bool,
+    has_table: bool,
     /// Buckets that are moving, in either step.
     held: BucketSet,
     waiting: Vec<(Bucket, T)>,
@@ -78,58 +78,58 @@ pub(crate) struct Routes<T> {
 impl<T> Default for Routes<T> {
     fn default() -> Self {
         let owners = vec![None; usize::from(BUCKETS)].into_boxed_slice();
-        Self { owners, known: false, held: BucketSet::of(|_| true), waiting: Vec::new() }
+        Self { owners, has_table: false, held: BucketSet::from_fn(|_| true), waiting: Vec::new() }
     }
 }
 
 impl<T> Routes<T> {
     /// Applies a table. Returns the items that no longer wait, with their owner, in the order in which they were pushed.
-    pub(crate) fn take(&mut self, table: &Table, pool: Daemon) -> Vec<(Place, T)> {
-        self.known = table.epoch > 0;
-        let mut moves = [false; BUCKETS as usize];
-        for ((owner, moves), [now, next]) in self.owners.iter_mut().zip(&mut moves).zip(table.owners(pool)) {
-            (*owner, *moves) = (now, !self.known || now != next);
+    pub(crate) fn apply_table(&mut self, table: &Table, pool: Daemon) -> Vec<(ProcessAddr, T)> {
+        self.has_table = table.epoch > 0;
+        let mut moving = [false; BUCKETS as usize];
+        for ((owner, moving), [now, next]) in self.owners.iter_mut().zip(&mut moving).zip(table.owners(pool)) {
+            (*owner, *moving) = (now, !self.has_table || now != next);
         }
-        self.held = BucketSet::of(|bucket| moves.get(usize::from(bucket.index())) == Some(&true));
-        let (mut free, mut still) = (Vec::new(), Vec::new());
+        self.held = BucketSet::from_fn(|bucket| moving.get(usize::from(bucket.index())) == Some(&true));
+        let (mut released, mut still_waiting) = (Vec::new(), Vec::new());
         for (bucket, item) in std::mem::take(&mut self.waiting) {
-            match self.open_owner(bucket) {
-                Some(place) => free.push((place, item)),
-                None => still.push((bucket, item)),
+            match self.active_owner(bucket) {
+                Some(addr) => released.push((addr, item)),
+                None => still_waiting.push((bucket, item)),
             }
         }
-        self.waiting = still;
-        free
+        self.waiting = still_waiting;
+        released
     }
 
     /// Returns the owner that can get an item of this bucket now. `None`: the item must wait.
-    pub(crate) fn open_owner(&self, bucket: Bucket) -> Option<Place> {
-        self.owner(bucket).filter(|_| !self.held.has(bucket))
+    pub(crate) fn active_owner(&self, bucket: Bucket) -> Option<ProcessAddr> {
+        self.owner(bucket).filter(|_| !self.held.contains(bucket))
     }
 
     /// Returns the owner, even while the bucket is held. `None` before the first table.
-    pub(crate) fn owner(&self, bucket: Bucket) -> Option<Place> {
+    pub(crate) fn owner(&self, bucket: Bucket) -> Option<ProcessAddr> {
         self.owners.get(usize::from(bucket.index())).copied().flatten()
     }
 
-    /// Returns the validity of an answer from `place` about keys of this bucket.
-    /// Before the first table every answer is valid, because it can only be for an item that was sent before a handover.
-    pub(crate) fn word(&self, place: Place, bucket: Bucket) -> Word {
-        match self.known {
-            true if self.owner(bucket) != Some(place) => Word::Void,
-            true if self.held.has(bucket) => Word::Last,
-            _ => Word::Good,
+    /// Returns the validity of a response from `addr` about keys of this bucket.
+    /// Before the first table every response is valid, because it can only be for an item that was sent before a handover.
+    pub(crate) fn response_validity(&self, addr: ProcessAddr, bucket: Bucket) -> ResponseValidity {
+        match self.has_table {
+            true if self.owner(bucket) != Some(addr) => ResponseValidity::Stale,
+            true if self.held.contains(bucket) => ResponseValidity::Moving,
+            _ => ResponseValidity::Valid,
         }
     }
 
     /// Adds a waiting item.
-    pub(crate) fn wait(&mut self, bucket: Bucket, item: T) {
-        debug_assert!(self.open_owner(bucket).is_none(), "an open bucket keeps nothing back");
+    pub(crate) fn push_waiting(&mut self, bucket: Bucket, item: T) {
+        debug_assert!(self.active_owner(bucket).is_none(), "an open bucket keeps nothing back");
         self.waiting.push((bucket, item));
     }
 
     /// Adds items of an owner that is gone. They are placed before all others, in their order.
-    pub(crate) fn wait_first(&mut self, items: impl IntoIterator<Item = (Bucket, T)>) {
+    pub(crate) fn prepend_waiting(&mut self, items: impl IntoIterator<Item = (Bucket, T)>) {
         self.waiting.splice(0..0, items);
     }
 
@@ -157,73 +157,77 @@ mod tests {
     const POOL: Daemon = Daemon::Worker(Pool::User);
 
     fn table(slots: &[u16], next: &[u16]) -> Table {
-        let numbers = |slots: &[u16]| slots.iter().copied().map(u32::from).collect();
-        let pool = pb::PoolSlots { daemon: POOL.to_string(), slots: numbers(slots), next: numbers(next), held: false };
+        let to_u32s = |slots: &[u16]| slots.iter().copied().map(u32::from).collect();
+        let pool = pb::PoolSlots { daemon: POOL.to_string(), slots: to_u32s(slots), next: to_u32s(next), held: false };
         Table::from(pb::Table { epoch: 1, node_id: 1, pools: vec![pool], ..pb::Table::default() })
     }
 
-    fn at<T>(slot: u16, item: T) -> (Place, T) {
-        (Place::here(slot), item)
+    fn routed_to<T>(slot: u16, item: T) -> (ProcessAddr, T) {
+        (ProcessAddr::local(slot), item)
     }
 
     #[test]
-    fn nothing_leaves_before_the_first_table() {
+    fn items_wait_for_the_first_table() {
         let mut routes = Routes::default();
-        assert_eq!(routes.open_owner(Bucket::of("a")), None);
-        routes.wait(Bucket::of("a"), 1);
-        assert_eq!(routes.take(&Table::default(), POOL), []);
-        assert_eq!(routes.take(&table(&[3], &[]), POOL), [at(3, 1)]);
-        assert_eq!(routes.open_owner(Bucket::of("a")), Some(Place::here(3)));
+        assert_eq!(routes.active_owner(Bucket::for_key("a")), None);
+        routes.push_waiting(Bucket::for_key("a"), 1);
+        assert_eq!(routes.apply_table(&Table::default(), POOL), []);
+        assert_eq!(routes.apply_table(&table(&[3], &[]), POOL), [routed_to(3, 1)]);
+        assert_eq!(routes.active_owner(Bucket::for_key("a")), Some(ProcessAddr::local(3)));
     }
 
     #[test]
-    fn what_an_owner_left_behind_goes_first() {
+    fn reclaimed_items_go_before_newer_ones() {
         let mut routes = Routes::default();
-        routes.take(&table(&[0, 1], &[]), POOL);
-        let bucket = Bucket::all().find(|b| routes.owner(*b) == Some(Place::here(1))).expect("half of them");
-        routes.take(&table(&[0, 1], &[0]), POOL);
-        routes.wait(bucket, 3);
-        routes.wait_first([(bucket, 1), (bucket, 2)]);
-        assert_eq!(routes.take(&table(&[0], &[]), POOL), [at(0, 1), at(0, 2), at(0, 3)]);
+        routes.apply_table(&table(&[0, 1], &[]), POOL);
+        let bucket = Bucket::all().find(|b| routes.owner(*b) == Some(ProcessAddr::local(1))).expect("half of them");
+        routes.apply_table(&table(&[0, 1], &[0]), POOL);
+        routes.push_waiting(bucket, 3);
+        routes.prepend_waiting([(bucket, 1), (bucket, 2)]);
+        assert_eq!(routes.apply_table(&table(&[0], &[]), POOL), [routed_to(0, 1), routed_to(0, 2), routed_to(0, 3)]);
     }
 
     #[test]
-    fn only_moving_buckets_wait_and_a_move_that_is_called_off_gives_them_back() {
+    fn only_moving_buckets_wait_until_move_ends_or_is_cancelled() {
         let mut routes = Routes::default();
-        routes.take(&table(&[0], &[]), POOL);
+        routes.apply_table(&table(&[0], &[]), POOL);
         assert!(routes.held().is_empty());
-        routes.take(&table(&[0], &[0, 1]), POOL);
-        let moving = Bucket::all().find(|b| routes.held().has(*b)).expect("half of them move");
-        let resting = Bucket::all().find(|b| !routes.held().has(*b)).expect("half of them stay");
-        assert_eq!(routes.open_owner(resting), Some(Place::here(0)));
-        assert_eq!((routes.open_owner(moving), routes.owner(moving)), (None, Some(Place::here(0))));
-        let words = |place| [resting, moving].map(|bucket| routes.word(Place::here(place), bucket));
-        assert_eq!((words(0), words(1)), ([Word::Good, Word::Last], [Word::Void; 2]), "what the owner was sent is still to be answered");
-        routes.wait(moving, 1);
-        assert_eq!(routes.take(&table(&[0], &[]), POOL), [at(0, 1)]);
-        routes.take(&table(&[0], &[0, 1]), POOL);
-        routes.wait(moving, 2);
-        assert_eq!(routes.take(&table(&[0, 1], &[]), POOL), [at(1, 2)]);
+        routes.apply_table(&table(&[0], &[0, 1]), POOL);
+        let moving = Bucket::all().find(|b| routes.held().contains(*b)).expect("half of them move");
+        let staying = Bucket::all().find(|b| !routes.held().contains(*b)).expect("half of them stay");
+        assert_eq!(routes.active_owner(staying), Some(ProcessAddr::local(0)));
+        assert_eq!((routes.active_owner(moving), routes.owner(moving)), (None, Some(ProcessAddr::local(0))));
+        let validities = |slot| [staying, moving].map(|bucket| routes.response_validity(ProcessAddr::local(slot), bucket));
+        assert_eq!(
+            (validities(0), validities(1)),
+            ([ResponseValidity::Valid, ResponseValidity::Moving], [ResponseValidity::Stale; 2]),
+            "what the owner was sent is still to be answered"
+        );
+        routes.push_waiting(moving, 1);
+        assert_eq!(routes.apply_table(&table(&[0], &[]), POOL), [routed_to(0, 1)]);
+        routes.apply_table(&table(&[0], &[0, 1]), POOL);
+        routes.push_waiting(moving, 2);
+        assert_eq!(routes.apply_table(&table(&[0, 1], &[]), POOL), [routed_to(1, 2)]);
     }
 
     proptest! {
         /// Items of a bucket are returned in the order in which they were added, each exactly once, whatever tables arrive. While one owner still has
         /// old items of a bucket, no other owner gets new ones. (A table changes an owner only after the held step.)
         #[test]
-        fn order_is_kept(steps in prop::collection::vec((0u8..4, 0u16..6, 1u16..5), 1..120)) {
+        fn order_within_a_bucket_is_preserved(steps in prop::collection::vec((0u8..4, 0u16..6, 1u16..5), 1..120)) {
             let mut routes = Routes::default();
             let (mut slots, mut next): (Vec<u16>, Vec<u16>) = (Vec::new(), Vec::new());
             let (mut count, mut out): (u64, BTreeMap<u16, Vec<u64>>) = (0, BTreeMap::new());
             let mut sent: BTreeMap<u16, u64> = BTreeMap::new();
             let bucket = |n: u16| Bucket::all().nth(usize::from(n) * 170).expect("in range");
-            for (what, n, size) in steps {
-                match what {
+            for (action, n, size) in steps {
+                match action {
                     0 | 1 => {
                         count += 1;
                         *sent.entry(n).or_default() += 1;
-                        match routes.open_owner(bucket(n)) {
+                        match routes.active_owner(bucket(n)) {
                             Some(_) => out.entry(n).or_default().push(count),
-                            None => routes.wait(bucket(n), (n, count)),
+                            None => routes.push_waiting(bucket(n), (n, count)),
                         }
                         continue;
                     }
@@ -232,13 +236,13 @@ mod tests {
                     // The move is completed, or the first table arrives.
                     _ => slots = if slots.is_empty() { (0..size).collect() } else if next.is_empty() { slots } else { std::mem::take(&mut next) },
                 }
-                for (owner, (n, item)) in routes.take(&table(&slots, &next), POOL) {
+                for (owner, (n, item)) in routes.apply_table(&table(&slots, &next), POOL) {
                     prop_assert_eq!(Some(owner.slot()), wk_types::owner_slot(bucket(n), &slots));
                     out.entry(n).or_default().push(item);
                 }
             }
             let slots = if slots.is_empty() { vec![0] } else { slots };
-            for (_, (n, item)) in routes.take(&table(&slots, &[]), POOL) {
+            for (_, (n, item)) in routes.apply_table(&table(&slots, &[]), POOL) {
                 out.entry(n).or_default().push(item);
             }
             prop_assert_eq!(routes.waiting(), 0);

@@ -10,31 +10,31 @@ use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use wk_rpc::{Table, TableWatch};
-use wk_types::{Bucket, ConnId, Daemon, Incarnation, InstanceName, NodeId, Place};
+use wk_types::{Bucket, ConnId, Daemon, Incarnation, InstanceName, NodeId, ProcessAddr};
 
 use crate::item::{Kind, Kinds};
 use crate::quarantine::Quarantine;
-use crate::ring::{Keep, Outgoing, Position, Ring, Then, Window};
-use crate::routes::{Routes, Waiting, Word};
+use crate::ring::{Completion, Keep, Outgoing, Position, Ring, Window};
+use crate::routes::{ResponseValidity, Routes, WaitingItem};
 
-mod behind;
 mod dial;
 mod handover;
+mod lag;
 mod moves;
 mod stream;
 
-pub use handover::Left;
-use stream::Met;
+pub use handover::SenderHandover;
+use stream::LastReceiver;
 
 /// Default size limit of the items in a ring. Unit: bytes.
-const RING_BYTES: usize = 64 << 20;
+const RING_BYTES_DEFAULT: usize = 64 << 20;
 
 /// Items that a new run of a receiver must get before the items of the ring.
 pub trait Preamble: Send + Sync {
-    /// Returns the items for the receiver at this place, in order. Called when its stream is open, before anything else is sent.
-    fn items(&self, to: Place) -> Vec<(Kind, Bucket, Bytes)>;
+    /// Returns the items for the receiver at this address, in order. Called when its stream is open, before anything else is sent.
+    fn items(&self, to: ProcessAddr) -> Vec<(Kind, Bucket, Bytes)>;
     /// Returns the items that a new owner needs before buckets move to it. Called after the sending of items for these buckets has stopped.
-    fn moving(&self, to: Place) -> Vec<(Kind, Bucket, Bytes)> {
+    fn items_for_move(&self, to: ProcessAddr) -> Vec<(Kind, Bucket, Bytes)> {
         let _ = to;
         Vec::new()
     }
@@ -43,9 +43,9 @@ pub trait Preamble: Send + Sync {
 /// Callback for the tokens of items that are done.
 pub type OnDone = Arc<dyn Fn(&[u64]) + Send + Sync>;
 /// Callback for items that will never be done.
-pub type OnLost = Arc<dyn Fn(Vec<Lost>) + Send + Sync>;
+pub type OnLost = Arc<dyn Fn(Vec<LostItem>) + Send + Sync>;
 /// Callback for items that have crashed a receiver twice.
-pub type OnPoison = Arc<dyn Fn(Poisoned) + Send + Sync>;
+pub type OnPoison = Arc<dyn Fn(PoisonedItem) + Send + Sync>;
 
 /// Preamble and callbacks of the owner of the links.
 #[derive(Clone)]
@@ -71,7 +71,7 @@ impl std::fmt::Debug for LinkHooks {
 
 /// An item that was removed from its ring because it has crashed a receiver twice.
 #[derive(Debug)]
-pub struct Poisoned {
+pub struct PoisonedItem {
     /// Slot of the receiver.
     pub slot: u16,
     /// Kind of the item.
@@ -86,9 +86,9 @@ pub struct Poisoned {
 
 /// An item that is returned because its receiver will never settle it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Lost {
-    /// Place of the receiver.
-    pub from: Place,
+pub struct LostItem {
+    /// Address of the receiver.
+    pub receiver: ProcessAddr,
     /// Kind of the item.
     pub kind: Kind,
     /// Bucket of the item.
@@ -102,8 +102,8 @@ pub struct Lost {
 /// Location of a pushed item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ticket {
-    /// Place of the receiver, as a number. For a receiver on this node it equals the slot.
-    pub slot: u16,
+    /// Address of the receiver, as a number. For a receiver on this node it equals the slot.
+    pub raw_addr: u16,
     /// Position of the item on the link to that receiver.
     pub position: Position,
 }
@@ -114,28 +114,28 @@ pub struct LinkSetConfig {
     /// Kind of the receivers.
     pub target: Daemon,
     /// Instance name of this process.
-    pub me: InstanceName,
+    pub instance: InstanceName,
     /// Incarnation of this process.
     pub incarnation: Incarnation,
-    /// [`LinkSet::congested`] returns true when a ring has this many items.
-    pub ring_items: usize,
-    /// [`LinkSet::congested`] returns true when a ring has items of this size. For other nodes it is at least 64 MiB. Unit: bytes.
-    pub ring_bytes: usize,
+    /// [`LinkSet::is_congested`] returns true when a ring has this many items.
+    pub ring_items_max: usize,
+    /// [`LinkSet::is_congested`] returns true when a ring has items of this size. For other nodes it is at least 64 MiB. Unit: bytes.
+    pub ring_bytes_max: usize,
     /// Credit of each link.
     pub window: Window,
 }
 
 impl LinkSetConfig {
     /// Creates settings with the usual limits for each link: 65,536 items or 64 MiB.
-    pub fn new(target: Daemon, me: InstanceName, incarnation: Incarnation) -> Self {
-        Self { target, me, incarnation, ring_items: 65_536, ring_bytes: RING_BYTES, window: Window::default() }
+    pub fn new(target: Daemon, instance: InstanceName, incarnation: Incarnation) -> Self {
+        Self { target, instance, incarnation, ring_items_max: 65_536, ring_bytes_max: RING_BYTES_DEFAULT, window: Window::default() }
     }
 
-    /// Returns the places of the receivers in a table that this process connects to. Plugin hosts connect only to workers on their own node.
-    fn reach(&self, table: &Table) -> BTreeSet<Place> {
-        let stays = [self.me.daemon, self.target].contains(&Daemon::PluginHost);
-        let meets = |place: &Place| table.works(self.target, place.node()) && (place.is_here() || !stays);
-        table.places(self.target).into_iter().filter(meets).collect()
+    /// Returns the addresses of the receivers in a table that this process connects to. Plugin hosts connect only to workers on their own node.
+    fn reachable_addrs(&self, table: &Table) -> BTreeSet<ProcessAddr> {
+        let local_only = [self.instance.daemon, self.target].contains(&Daemon::PluginHost);
+        let is_reachable = |addr: &ProcessAddr| table.is_active_on(self.target, addr.node()) && (addr.is_local() || !local_only);
+        table.addrs(self.target).into_iter().filter(is_reachable).collect()
     }
 }
 
@@ -152,33 +152,33 @@ struct Shared {
     hooks: LinkHooks,
     tasks: TaskTracker,
     stop: CancellationToken,
-    /// True while buckets move. During that time `freed` is notified of every finished item.
+    /// True while buckets move. During that time `item_done` is notified of every finished item.
     moving: AtomicBool,
     /// Notified when an item is done while buckets are held.
-    freed: Notify,
+    item_done: Notify,
     /// Kinds that all receivers support, as [`Kinds::bits`]. 0 until each has announced its kinds.
-    known: AtomicU64,
-    /// Cached result of [`wk_rpc::Table::among`], as a number.
-    among: AtomicU16,
+    common_kinds: AtomicU64,
+    /// Cached result of [`wk_rpc::Table::cluster_node_id`], as a number.
+    cluster_node_id: AtomicU16,
 }
 
 /// Locked for reading while an item is pushed, and for writing while a table is applied, so that no item misses a move.
 #[derive(Default)]
 struct Routing {
-    routes: Routes<Waiting>,
-    links: BTreeMap<Place, Arc<Link>>,
+    routes: Routes<WaitingItem>,
+    links: BTreeMap<ProcessAddr, Arc<Link>>,
 }
 
 /// Sending end of one link.
 struct Link {
-    place: Place,
+    addr: ProcessAddr,
     /// True when the receiver will not return, so that pushed items are lost. Written while the ring is locked.
     gone: AtomicBool,
-    /// Kinds that the last process at this place supported, as [`Kinds::bits`]. 0: there was none.
-    known: AtomicU64,
+    /// Kinds that the last process at this address supported, as [`Kinds::bits`]. 0: there was none.
+    supported_kinds: AtomicU64,
     ring: Mutex<Ring>,
     /// Run of the receiver that was last connected.
-    met: Mutex<Met>,
+    last_receiver: Mutex<LastReceiver>,
     wake: Notify,
 }
 
@@ -192,26 +192,27 @@ impl LinkSet {
     /// Starts to follow the node table and to connect to every process of the target. Must be called inside a tokio runtime. The tasks end with
     /// `stop`.
     pub fn start(config: LinkSetConfig, table: TableWatch, hooks: LinkHooks, tasks: &TaskTracker, stop: CancellationToken) -> Self {
-        Self::go_on(Left::default(), config, table, hooks, tasks, stop)
+        Self::resume(SenderHandover::default(), config, table, hooks, tasks, stop)
     }
 
     /// Like [`LinkSet::start`], with the items that the previous program of this process left.
     #[must_use]
-    pub fn go_on(
-        left: Left,
+    pub fn resume(
+        handover: SenderHandover,
         config: LinkSetConfig,
         table: TableWatch,
         hooks: LinkHooks,
         tasks: &TaskTracker,
         stop: CancellationToken,
     ) -> Self {
-        let (routing, tasks_of) = (RwLock::default(), tasks.clone());
+        let (routing, tracker) = (RwLock::default(), tasks.clone());
         let moving = AtomicBool::new(false);
-        let freed = Notify::new();
-        let known = AtomicU64::new(0);
-        let among = AtomicU16::new(0);
-        let shared = Arc::new(Shared { config, routing, table, hooks, tasks: tasks_of, stop, moving, freed, known, among });
-        shared.take_over(left);
+        let item_done = Notify::new();
+        let common_kinds = AtomicU64::new(0);
+        let cluster_node_id = AtomicU16::new(0);
+        let shared =
+            Arc::new(Shared { config, routing, table, hooks, tasks: tracker, stop, moving, item_done, common_kinds, cluster_node_id });
+        shared.restore_links(handover);
         shared.apply_table();
         tasks.spawn(moves::follow_table(Arc::clone(&shared)));
         Self { shared }
@@ -220,78 +221,83 @@ impl LinkSet {
     /// Sends an item to the owner of `bucket`. While the bucket moves, the item waits for its next owner, and there is no ticket. The done callback
     /// gets `token`; 0: no token.
     pub fn push(&self, bucket: Bucket, kind: Kind, body: Bytes, keep: Keep, token: u64) -> Option<Ticket> {
-        let then = if token == 0 { Then::Silence } else { Then::Token(token) };
-        self.push_owner(Outgoing { bucket, kind, body, keep }, then, Link::push_routed)
+        let completion = if token == 0 { Completion::Ignore } else { Completion::Token(token) };
+        self.push_to_owner(Outgoing { bucket, kind, body, keep }, completion, Link::push_routed)
     }
 
     /// Like [`LinkSet::push`], but the item can wait until [`LinkSet::flush`]. So a thread outside the runtime wakes the runtime only once for many
     /// items.
-    pub fn push_quietly(&self, bucket: Bucket, kind: Kind, body: Bytes, keep: Keep, token: u64) -> Option<Ticket> {
-        let then = if token == 0 { Then::Silence } else { Then::Token(token) };
-        self.push_owner(Outgoing { bucket, kind, body, keep }, then, Link::put_routed)
+    pub fn push_buffered(&self, bucket: Bucket, kind: Kind, body: Bytes, keep: Keep, token: u64) -> Option<Ticket> {
+        let completion = if token == 0 { Completion::Ignore } else { Completion::Token(token) };
+        self.push_to_owner(Outgoing { bucket, kind, body, keep }, completion, Link::buffer_routed)
     }
 
-    /// Sends the items of [`LinkSet::push_quietly`].
+    /// Sends the items of [`LinkSet::push_buffered`].
     pub fn flush(&self) {
         let routing = self.shared.routing.read();
-        routing.links.values().filter(|link| link.ring.lock().may_send()).for_each(|link| link.wake.notify_one());
+        routing.links.values().filter(|link| link.ring.lock().can_send()).for_each(|link| link.wake.notify_one());
     }
 
     /// Like [`LinkSet::push`], but returns a oneshot channel. It completes when the item is done, and fails when the item can never be done.
-    pub fn push_owner_wait(&self, item: Outgoing) -> oneshot::Receiver<()> {
+    pub fn push_to_owner_acked(&self, item: Outgoing) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
-        self.push_owner(item, Then::Waiter(sender), Link::push_routed);
+        self.push_to_owner(item, Completion::Waiter(sender), Link::push_routed);
         receiver
     }
 
-    fn push_owner(&self, item: Outgoing, then: Then, put: fn(&Link, Outgoing, Then, bool) -> Ticket) -> Option<Ticket> {
+    fn push_to_owner(
+        &self,
+        item: Outgoing,
+        completion: Completion,
+        push_fn: fn(&Link, Outgoing, Completion, bool) -> Ticket,
+    ) -> Option<Ticket> {
         let bucket = item.bucket;
         {
             let routing = self.shared.routing.read();
-            if let Some(link) = routing.routes.open_owner(bucket).and_then(|owner| routing.links.get(&owner)) {
-                return Some(put(link, item, then, false));
+            if let Some(link) = routing.routes.active_owner(bucket).and_then(|owner| routing.links.get(&owner)) {
+                return Some(push_fn(link, item, completion, false));
             }
         }
         let mut routing = self.shared.routing.write();
         // The bucket may have been opened between the two locks.
-        if let Some(link) = routing.routes.open_owner(bucket).and_then(|owner| routing.links.get(&owner)) {
-            return Some(put(link, item, then, false));
+        if let Some(link) = routing.routes.active_owner(bucket).and_then(|owner| routing.links.get(&owner)) {
+            return Some(push_fn(link, item, completion, false));
         }
-        routing.routes.wait(bucket, (item, then, false));
+        routing.routes.push_waiting(bucket, (item, completion, false));
         None
     }
 
     /// Sends an item to a slot of this node.
-    pub fn push_slot(&self, slot: u16, item: Outgoing, token: u64) -> Ticket {
-        self.push_to(Place::here(slot), item, token)
+    pub fn push_to_slot(&self, slot: u16, item: Outgoing, token: u64) -> Ticket {
+        self.push_to(ProcessAddr::local(slot), item, token)
     }
 
     /// Sends an item to the gateway of a connection.
-    pub fn push_conn(&self, conn: ConnId, item: Outgoing, token: u64) -> Ticket {
-        self.push_to(conn.place(NodeId(self.shared.among.load(Ordering::Relaxed))), item, token)
+    pub fn push_to_conn(&self, conn: ConnId, item: Outgoing, token: u64) -> Ticket {
+        self.push_to(conn.gateway_addr(NodeId(self.shared.cluster_node_id.load(Ordering::Relaxed))), item, token)
     }
 
-    /// Sends an item to the process at a place.
-    pub fn push_to(&self, place: Place, item: Outgoing, token: u64) -> Ticket {
-        let then = if token == 0 { Then::Silence } else { Then::Token(token) };
-        self.push_then(place, item, then)
+    /// Sends an item to the process at an address.
+    pub fn push_to(&self, addr: ProcessAddr, item: Outgoing, token: u64) -> Ticket {
+        let completion = if token == 0 { Completion::Ignore } else { Completion::Token(token) };
+        self.push_with_completion(addr, item, completion)
     }
 
-    /// Sends an item to the process at a place and returns a oneshot channel.
+    /// Sends an item to the process at an address and returns a oneshot channel.
     /// The channel completes when the item is done or the process will not return. It fails when the process does not support this kind of item.
-    pub fn push_wait(&self, place: Place, item: Outgoing) -> oneshot::Receiver<()> {
+    pub fn push_to_acked(&self, addr: ProcessAddr, item: Outgoing) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
-        self.push_then(place, item, Then::Waiter(sender));
+        self.push_with_completion(addr, item, Completion::Waiter(sender));
         receiver
     }
 
-    fn push_then(&self, place: Place, item: Outgoing, then: Then) -> Ticket {
-        let link = self.shared.link(place);
-        let ticket = link.push(item, then);
+    fn push_with_completion(&self, addr: ProcessAddr, item: Outgoing, completion: Completion) -> Ticket {
+        let link = self.shared.get_or_open_link(addr);
+        let ticket = link.push(item, completion);
         if link.gone.load(Ordering::Relaxed) {
             // The receiver is gone, for example a gateway whose node is down. Remove the item now, because no later table would.
-            let left = link.clear_if_gone();
-            self.shared.tell_lost(link.lost(left).collect());
+            let removed = link.clear_if_gone();
+            self.shared.notify_lost(link.with_addr(removed).collect());
         }
         ticket
     }
@@ -299,60 +305,60 @@ impl LinkSet {
     /// Settles an item that the caller knows to be done, so that it is not sent again. Returns true if it was not done before. The done callback is
     /// not called.
     pub fn settle(&self, ticket: Ticket) -> bool {
-        let link = self.shared.routing.read().links.get(&Place::from_number(ticket.slot)).cloned();
+        let link = self.shared.routing.read().links.get(&ProcessAddr::from_raw(ticket.raw_addr)).cloned();
         link.is_some_and(|link| {
-            let (owed, more) = {
+            let (was_pending, can_send) = {
                 let mut ring = link.ring.lock();
-                (ring.settle(ticket.position), ring.may_send())
+                (ring.settle(ticket.position), ring.can_send())
             };
-            if owed {
+            if was_pending {
                 // Another item may have waited for the free space.
-                if more {
+                if can_send {
                     link.wake.notify_one();
                 }
-                self.shared.tell_freed();
+                self.shared.notify_item_done();
             }
-            owed
+            was_pending
         })
     }
 
-    /// Returns the places of all processes of the target on **all nodes**, including planned ones.
-    pub fn places(&self) -> BTreeSet<Place> {
-        self.shared.config.reach(&self.shared.table.get())
+    /// Returns the addresses of all processes of the target on **all nodes**, including planned ones.
+    pub fn addrs(&self) -> BTreeSet<ProcessAddr> {
+        self.shared.config.reachable_addrs(&self.shared.table.get())
     }
 
     /// Returns the slots of the target on **this node**, including planned ones.
     pub fn slots(&self) -> Vec<u16> {
-        self.places().into_iter().filter(|place| place.is_here()).map(Place::slot).collect()
+        self.addrs().into_iter().filter(|addr| addr.is_local()).map(ProcessAddr::slot).collect()
     }
 
     /// Returns the process to which items of a bucket are sent now. `None`: there is none, it is not known yet, or the bucket moves.
     #[must_use]
-    pub fn owner(&self, bucket: Bucket) -> Option<Place> {
-        self.shared.routing.read().routes.open_owner(bucket)
+    pub fn owner(&self, bucket: Bucket) -> Option<ProcessAddr> {
+        self.shared.routing.read().routes.active_owner(bucket)
     }
 
-    /// Returns the validity of an answer from the process at `from` about keys of this bucket.
-    pub fn word(&self, from: Place, bucket: Bucket) -> Word {
-        self.shared.routing.read().routes.word(from, bucket)
+    /// Returns the validity of a response from the process at `from` about keys of this bucket.
+    pub fn response_validity(&self, from: ProcessAddr, bucket: Bucket) -> ResponseValidity {
+        self.shared.routing.read().routes.response_validity(from, bucket)
     }
 
     /// True when every process of the target has announced this kind. An item of a kind that its receiver does not support is lost.
-    pub fn knows(&self, kind: Kind) -> bool {
-        Kinds::from_bits(self.shared.known.load(Ordering::Relaxed)).has(kind)
+    pub fn supports(&self, kind: Kind) -> bool {
+        Kinds::from_bits(self.shared.common_kinds.load(Ordering::Relaxed)).contains(kind)
     }
 
     /// True when a ring is full. Then the caller should accept no more work.
-    pub fn congested(&self) -> bool {
+    pub fn is_congested(&self) -> bool {
         let config = &self.shared.config;
         let routing = self.shared.routing.read();
-        routing.routes.waiting() >= config.ring_items || routing.links.values().any(|link| link.is_full(config))
+        routing.routes.waiting() >= config.ring_items_max || routing.links.values().any(|link| link.is_full(config))
     }
 
     /// Returns the processes whose rings are full.
-    pub fn full(&self) -> Vec<Place> {
+    pub fn congested_addrs(&self) -> Vec<ProcessAddr> {
         let routing = self.shared.routing.read();
-        routing.links.values().filter(|link| link.is_full(&self.shared.config)).map(|link| link.place).collect()
+        routing.links.values().filter(|link| link.is_full(&self.shared.config)).map(|link| link.addr).collect()
     }
 
     /// Number of items on all links that wait for settlement, including those that wait for an owner.
@@ -364,7 +370,7 @@ impl LinkSet {
 
     /// Number of items on all links that are not done, of every [`Keep`], including those that wait for an owner.
     #[must_use]
-    pub fn owed(&self) -> usize {
+    pub fn pending_count(&self) -> usize {
         let routing = self.shared.routing.read();
         routing.links.values().map(|link| link.ring.lock().len()).sum::<usize>() + routing.routes.waiting()
     }
@@ -372,121 +378,129 @@ impl LinkSet {
 
 impl Link {
     fn is_full(&self, config: &LinkSetConfig) -> bool {
-        // `Behind` detects a slow network only after items have waited in the ring for 20 s, so a ring to another node needs room for them.
-        let bytes_max = if self.place.is_here() { config.ring_bytes } else { config.ring_bytes.max(RING_BYTES) };
+        // `LagDetector` detects a slow network only after items have waited in the ring for 20 s, so a ring to another node needs room for them.
+        let bytes_max = if self.addr.is_local() { config.ring_bytes_max } else { config.ring_bytes_max.max(RING_BYTES_DEFAULT) };
         let ring = self.ring.lock();
-        ring.len() >= config.ring_items || ring.bytes() >= bytes_max
+        ring.len() >= config.ring_items_max || ring.bytes() >= bytes_max
     }
 
-    fn push(&self, item: Outgoing, then: Then) -> Ticket {
-        let position = self.ring.lock().push(item, then);
+    fn push(&self, item: Outgoing, completion: Completion) -> Ticket {
+        let position = self.ring.lock().push(item, completion);
         self.wake.notify_one();
-        Ticket { slot: self.place.number(), position }
+        Ticket { raw_addr: self.addr.to_raw(), position }
     }
 
     /// Removes all items if the receiver is still gone. If it has returned meanwhile, the items stay and are sent to it.
-    fn clear_if_gone(&self) -> Vec<(Outgoing, Then)> {
+    fn clear_if_gone(&self) -> Vec<(Outgoing, Completion)> {
         let mut ring = self.ring.lock();
         if self.gone.load(Ordering::Relaxed) { ring.clear() } else { Vec::new() }
     }
 
-    /// Adds the place to items that the receiver will never settle.
-    fn lost(&self, items: Vec<(Outgoing, Then)>) -> impl Iterator<Item = (Place, Outgoing, Then)> {
-        let place = self.place;
-        items.into_iter().map(move |(item, then)| (place, item, then))
+    /// Adds the address to items that the receiver will never settle.
+    fn with_addr(&self, items: Vec<(Outgoing, Completion)>) -> impl Iterator<Item = (ProcessAddr, Outgoing, Completion)> {
+        let addr = self.addr;
+        items.into_iter().map(move |(item, completion)| (addr, item, completion))
     }
 
-    fn push_routed(&self, item: Outgoing, then: Then, seen: bool) -> Ticket {
-        let ticket = self.put_routed(item, then, seen);
+    fn push_routed(&self, item: Outgoing, completion: Completion, is_replay: bool) -> Ticket {
+        let ticket = self.buffer_routed(item, completion, is_replay);
         self.wake.notify_one();
         ticket
     }
 
     /// Adds an item without waking the sending task.
-    fn put_routed(&self, item: Outgoing, then: Then, seen: bool) -> Ticket {
-        Ticket { slot: self.place.number(), position: self.ring.lock().push_routed(item, then, seen) }
+    fn buffer_routed(&self, item: Outgoing, completion: Completion, is_replay: bool) -> Ticket {
+        Ticket { raw_addr: self.addr.to_raw(), position: self.ring.lock().push_routed(item, completion, is_replay) }
     }
 }
 
 impl Shared {
-    /// Returns the link to a place. Creates it if needed, so that items can be pushed before the first table.
-    fn link(self: &Arc<Self>, place: Place) -> Arc<Link> {
-        if let Some(link) = self.routing.read().links.get(&place) {
+    /// Returns the link to an address. Creates it if needed, so that items can be pushed before the first table.
+    fn get_or_open_link(self: &Arc<Self>, addr: ProcessAddr) -> Arc<Link> {
+        if let Some(link) = self.routing.read().links.get(&addr) {
             return Arc::clone(link);
         }
         let mut routing = self.routing.write();
-        let link = routing.links.entry(place).or_insert_with(|| self.open(place, Met::default(), Ring::new(self.config.window)));
+        let link =
+            routing.links.entry(addr).or_insert_with(|| self.open_link(addr, LastReceiver::default(), Ring::new(self.config.window)));
         Arc::clone(link)
     }
 
-    /// Creates the link to a place and starts its task.
-    fn open(self: &Arc<Self>, place: Place, met: Met, ring: Ring) -> Arc<Link> {
+    /// Creates the link to an address and starts its task.
+    fn open_link(self: &Arc<Self>, addr: ProcessAddr, last_receiver: LastReceiver, ring: Ring) -> Arc<Link> {
         // A link to a node that is down is created only to report its items as lost.
-        let gone = !place.is_here() && self.is_gone(&self.table.get(), place);
+        let gone = !addr.is_local() && self.is_gone(&self.table.get(), addr);
         if !gone {
-            self.known.store(0, Ordering::Relaxed);
+            self.common_kinds.store(0, Ordering::Relaxed);
         }
-        let (gone, known) = (AtomicBool::new(gone), AtomicU64::new(0));
-        let link = Arc::new(Link { place, gone, known, ring: Mutex::new(ring), met: Mutex::new(met), wake: Notify::new() });
+        let (gone, kinds) = (AtomicBool::new(gone), AtomicU64::new(0));
+        let link = Arc::new(Link {
+            addr,
+            gone,
+            supported_kinds: kinds,
+            ring: Mutex::new(ring),
+            last_receiver: Mutex::new(last_receiver),
+            wake: Notify::new(),
+        });
         self.tasks.spawn(stream::run_link(Arc::clone(self), Arc::clone(&link)));
         link
     }
 
-    /// True when the receiver at a place will not return. Before the first table that is unknown, and the result is false.
-    fn is_gone(&self, table: &Table, place: Place) -> bool {
-        table.epoch > 0 && !table.relies_on(self.config.target, place)
+    /// True when the receiver at an address will not return. Before the first table that is unknown, and the result is false.
+    fn is_gone(&self, table: &Table, addr: ProcessAddr) -> bool {
+        table.epoch > 0 && !table.is_expected_active(self.config.target, addr)
     }
 
     /// Returns the instance name of a receiver on its node.
-    fn name(&self, link: &Link) -> InstanceName {
-        InstanceName { daemon: self.config.target, slot: link.place.slot() }
+    fn receiver_name(&self, link: &Link) -> InstanceName {
+        InstanceName { daemon: self.config.target, slot: link.addr.slot() }
     }
 
     /// Stores the kinds that a receiver has announced.
-    fn heard_of(&self, link: &Link, known: Kinds) {
+    fn set_supported_kinds(&self, link: &Link, kinds: Kinds) {
         // Write under the routing lock, so that concurrent updates cannot leave an outdated value.
         let routing = self.routing.write();
-        link.known.store(known.bits(), Ordering::Relaxed);
-        self.set_known(&routing);
+        link.supported_kinds.store(kinds.bits(), Ordering::Relaxed);
+        self.update_common_kinds(&routing);
     }
 
     /// Computes the kinds that all receivers support. Receivers that will not return are ignored.
-    fn set_known(&self, routing: &Routing) {
-        let there = routing.links.values().filter(|link| !link.gone.load(Ordering::Relaxed));
-        let known = there.map(|link| Kinds::from_bits(link.known.load(Ordering::Relaxed)));
-        self.known.store(known.reduce(Kinds::and).map_or(0, Kinds::bits), Ordering::Relaxed);
+    fn update_common_kinds(&self, routing: &Routing) {
+        let live_links = routing.links.values().filter(|link| !link.gone.load(Ordering::Relaxed));
+        let kinds = live_links.map(|link| Kinds::from_bits(link.supported_kinds.load(Ordering::Relaxed)));
+        self.common_kinds.store(kinds.reduce(Kinds::intersection).map_or(0, Kinds::bits), Ordering::Relaxed);
     }
 
-    fn tell_lost(&self, lost: Vec<(Place, Outgoing, Then)>) {
-        let Some(hook) = self.hooks.on_lost.as_ref().filter(|_| !lost.is_empty()) else {
-            return self.tell_done(lost.into_iter().map(|(.., then)| then).collect());
+    fn notify_lost(&self, lost_item: Vec<(ProcessAddr, Outgoing, Completion)>) {
+        let Some(hook) = self.hooks.on_lost.as_ref().filter(|_| !lost_item.is_empty()) else {
+            return self.notify_done(lost_item.into_iter().map(|(.., completion)| completion).collect());
         };
         let (mut items, mut others) = (Vec::new(), Vec::new());
-        for (from, Outgoing { bucket, kind, body, .. }, then) in lost {
-            match then {
-                Then::Token(token) => items.push(Lost { from, kind, bucket, body, token }),
+        for (receiver, Outgoing { bucket, kind, body, .. }, completion) in lost_item {
+            match completion {
+                Completion::Token(token) => items.push(LostItem { receiver, kind, bucket, body, token }),
                 other => others.push(other),
             }
         }
         if !items.is_empty() {
             hook(items);
         }
-        self.tell_done(others);
+        self.notify_done(others);
     }
 
-    fn tell_done(&self, done: Vec<Then>) {
+    fn notify_done(&self, done: Vec<Completion>) {
         let mut tokens = Vec::with_capacity(done.len());
-        for then in done {
-            match then {
-                Then::Silence => {}
-                Then::Token(token) => tokens.push(token),
+        for completion in done {
+            match completion {
+                Completion::Ignore => {}
+                Completion::Token(token) => tokens.push(token),
                 // The waiter may be gone.
-                Then::Waiter(waiter) => drop(waiter.send(())),
+                Completion::Waiter(waiter) => drop(waiter.send(())),
             }
         }
         if !tokens.is_empty() {
             (self.hooks.on_done)(&tokens);
         }
-        self.tell_freed();
+        self.notify_item_done();
     }
 }

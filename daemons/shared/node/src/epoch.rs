@@ -14,8 +14,8 @@ pub struct EpochFile {
 
 impl EpochFile {
     /// Returns the file of a node with this data folder.
-    pub fn of(data: &Path) -> Self {
-        Self { path: data.join("supervisor").join("epoch") }
+    pub fn in_data_dir(data_dir: &Path) -> Self {
+        Self { path: data_dir.join("supervisor").join("epoch") }
     }
 
     /// Returns the last epoch that was published; 0: none.
@@ -34,7 +34,7 @@ impl EpochFile {
     ///
     /// # Errors
     /// The same as for [`Self::last`], or the data folder cannot be written.
-    pub fn next(&self) -> io::Result<u64> {
+    pub fn advance(&self) -> io::Result<u64> {
         let next = self.last()? + 1;
         self.save(next)?;
         Ok(next)
@@ -47,11 +47,11 @@ impl EpochFile {
     pub fn save(&self, epoch: u64) -> io::Result<()> {
         let folder = self.path.parent().unwrap_or(&self.path);
         DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-        let next = self.path.with_extension("new");
-        let mut file = File::create(&next)?;
+        let temp_path = self.path.with_extension("new");
+        let mut file = File::create(&temp_path)?;
         writeln!(file, "{epoch}")?;
         file.sync_all()?;
-        fs::rename(&next, &self.path)?;
+        fs::rename(&temp_path, &self.path)?;
         File::open(folder)?.sync_all()
     }
 
@@ -66,13 +66,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn never_falls_and_never_guesses() {
+    fn epoch_increases_and_damaged_file_fails() {
         let dir = tempfile::tempdir().unwrap();
-        let file = EpochFile::of(dir.path());
-        assert_eq!(file.next().unwrap(), 1);
+        let file = EpochFile::in_data_dir(dir.path());
+        assert_eq!(file.advance().unwrap(), 1);
         file.save(7).unwrap();
-        assert_eq!(EpochFile::of(dir.path()).next().unwrap(), 8);
+        assert_eq!(EpochFile::in_data_dir(dir.path()).advance().unwrap(), 8);
         fs::write(file.path(), "seven").unwrap();
-        assert!(file.next().is_err());
+        assert!(file.advance().is_err());
     }
 }

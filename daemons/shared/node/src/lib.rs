@@ -1,9 +1,9 @@
 //! Rules of a node: its daemons, their start order, and the node table through which they find each other.
 //!
 //! The *host* of a node is the supervisor, or the cluster daemon if systemd runs the daemons. Both use this crate, so they apply the same rules:
-//! - which daemon requires which ([`graph`]);
+//! - which daemon requires which ([`dependencies`]);
 //! - when a daemon is activated and clients are admitted ([`rules`]);
-//! - how buckets move between the slots of a pool ([`shares`]);
+//! - how buckets move between the slots of a pool ([`assignment`]);
 //! - the node table ([`table`]), and its epoch, which never decreases ([`epoch`]);
 //! - when a daemon counts as hung ([`probe`]);
 //! - the password of the operator ([`password`]).
@@ -12,12 +12,12 @@
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
+pub mod assignment;
+pub mod dependencies;
 pub mod epoch;
-pub mod graph;
 pub mod password;
 pub mod probe;
 pub mod rules;
-pub mod shares;
 pub mod table;
 
 pub use epoch::EpochFile;

@@ -10,7 +10,7 @@ use argon2::password_hash::phc::PasswordHash;
 use argon2::password_hash::{PasswordHasher, PasswordVerifier};
 
 /// Characters that are not easily confused. There are 32, which divides 256, so a random byte selects each with equal probability.
-const SIGNS: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
+const ALPHABET: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
 /// Number of groups in a generated password. Each has four characters; together they have 80 bits.
 const GROUPS: usize = 4;
 
@@ -22,15 +22,15 @@ pub struct PasswordFile {
 
 impl PasswordFile {
     /// Returns the file of a node with this data folder.
-    pub fn of(data: &Path) -> Self {
-        Self { path: data.join("api").join("password") }
+    pub fn in_data_dir(data_dir: &Path) -> Self {
+        Self { path: data_dir.join("api").join("password") }
     }
 
     /// Returns the hash. `None`: there is no password yet.
     ///
     /// # Errors
     /// The file exists and cannot be read.
-    pub fn hash(&self) -> io::Result<Option<String>> {
+    pub fn read_hash(&self) -> io::Result<Option<String>> {
         match fs::read_to_string(&self.path) {
             Ok(text) => Ok(Some(text.trim().to_owned())),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -42,11 +42,11 @@ impl PasswordFile {
     ///
     /// # Errors
     /// The data folder cannot be written.
-    pub fn first(&self) -> io::Result<Option<String>> {
-        if self.hash()?.is_some() {
+    pub fn create_initial(&self) -> io::Result<Option<String>> {
+        if self.read_hash()?.is_some() {
             return Ok(None);
         }
-        let password = made()?;
+        let password = generate()?;
         self.set(&password)?;
         Ok(Some(password))
     }
@@ -56,7 +56,7 @@ impl PasswordFile {
     /// # Errors
     /// The data folder cannot be written.
     pub fn set(&self, password: &str) -> io::Result<()> {
-        replace(&self.path, &hashed(password)?)
+        write_atomically(&self.path, &hash_password(password)?)
     }
 }
 
@@ -64,14 +64,14 @@ impl PasswordFile {
 ///
 /// # Errors
 /// The folder cannot be written.
-pub fn replace(path: &Path, line: &str) -> io::Result<()> {
+pub fn write_atomically(path: &Path, line: &str) -> io::Result<()> {
     let folder = path.parent().unwrap_or(path);
     DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    let next = path.with_extension("new");
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&next)?;
+    let temp_path = path.with_extension("new");
+    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;
     writeln!(file, "{line}")?;
     file.sync_all()?;
-    fs::rename(&next, path)?;
+    fs::rename(&temp_path, path)?;
     File::open(folder)?.sync_all()
 }
 
@@ -79,7 +79,7 @@ pub fn replace(path: &Path, line: &str) -> io::Result<()> {
 ///
 /// # Errors
 /// The system returns no random numbers.
-pub fn hashed(password: &str) -> io::Result<String> {
+pub fn hash_password(password: &str) -> io::Result<String> {
     Argon2::default().hash_password(password.as_bytes()).map(|hash| hash.to_string()).map_err(io::Error::other)
 }
 
@@ -87,16 +87,16 @@ pub fn hashed(password: &str) -> io::Result<String> {
 ///
 /// # Errors
 /// The system returns no random numbers.
-pub fn made() -> io::Result<String> {
+pub fn generate() -> io::Result<String> {
     let mut random = [0; GROUPS * 4];
     getrandom::fill(&mut random).map_err(io::Error::other)?;
-    let sign = |byte: &u8| char::from(SIGNS[usize::from(*byte) % SIGNS.len()]);
-    let groups: Vec<String> = random.chunks(4).map(|group| group.iter().map(sign).collect()).collect();
+    let to_char = |byte: &u8| char::from(ALPHABET[usize::from(*byte) % ALPHABET.len()]);
+    let groups: Vec<String> = random.chunks(4).map(|group| group.iter().map(to_char).collect()).collect();
     Ok(groups.join("-"))
 }
 
 /// True when the password matches this hash. Takes about 20 ms of CPU time, whatever the result.
-pub fn fits(hash: &str, password: &str) -> bool {
+pub fn verify(hash: &str, password: &str) -> bool {
     PasswordHash::new(hash).is_ok_and(|hash| Argon2::default().verify_password(password.as_bytes(), &hash).is_ok())
 }
 
@@ -105,18 +105,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_password_is_made_once_and_can_be_replaced() {
-        let data = tempfile::tempdir().unwrap();
-        let file = PasswordFile::of(data.path());
-        assert_eq!(file.hash().unwrap(), None);
-        let first = file.first().unwrap().unwrap();
+    fn initial_password_is_created_once_and_replaceable() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let file = PasswordFile::in_data_dir(data_dir.path());
+        assert_eq!(file.read_hash().unwrap(), None);
+        let first = file.create_initial().unwrap().unwrap();
         assert_eq!(first.len(), 19);
-        assert_eq!(file.first().unwrap(), None, "it is shown once");
-        let hash = file.hash().unwrap().unwrap();
-        assert!(fits(&hash, &first) && !fits(&hash, "k7fm") && !hash.contains(&first));
+        assert_eq!(file.create_initial().unwrap(), None, "it is shown once");
+        let hash = file.read_hash().unwrap().unwrap();
+        assert!(verify(&hash, &first) && !verify(&hash, "k7fm") && !hash.contains(&first));
         file.set("my own").unwrap();
-        let hash = file.hash().unwrap().unwrap();
-        assert!(fits(&hash, "my own") && !fits(&hash, &first));
-        assert!(!fits("", "my own") && !fits("damaged", "my own"));
+        let hash = file.read_hash().unwrap().unwrap();
+        assert!(verify(&hash, "my own") && !verify(&hash, &first));
+        assert!(!verify("", "my own") && !verify("damaged", "my own"));
     }
 }

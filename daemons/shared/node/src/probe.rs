@@ -5,8 +5,8 @@ use std::time::Duration;
 
 /// Timeout of one check.
 pub const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
-/// Number of unanswered checks that prove a hang. One answer proves that the daemon lives. Why: `docs/supervisor.md` §4.
-pub const CHECKS: u8 = 2;
+/// Number of unanswered checks that prove a hang. One response proves that the daemon lives. Why: `docs/supervisor.md` §4.
+pub const MISSES_TO_HANG: u8 = 2;
 /// A check that exceeds its timeout by more than this does not count, because the host itself was late.
 pub const LAG_MAX: Duration = Duration::from_millis(250);
 /// Maximum number of checks in one probe, including those that do not count.
@@ -14,41 +14,41 @@ pub const ROUNDS_MAX: u8 = 8;
 /// Time between SIGABRT and SIGKILL after a probe, in which the daemon can write a core file.
 /// It is short, because probe (2 s), this time and the restart together must not exceed five seconds. Why: `docs/supervisor.md` §4.
 pub const ABORT_GRACE: Duration = Duration::from_secs(1);
-const _: () = assert!(ROUNDS_MAX > CHECKS);
+const _: () = assert!(ROUNDS_MAX > MISSES_TO_HANG);
 
-/// Result of a probe without an answer.
+/// Result of a probe without a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     /// The host itself was delayed during too many checks, so there is no result. The daemon is not killed.
     Unknown,
-    /// The daemon does not answer.
-    Silent,
+    /// The daemon does not respond.
+    Hung,
 }
 
 /// Unanswered checks of one probe.
 #[derive(Debug, Default)]
-pub struct Misses {
+pub struct MissCounter {
     counted: u8,
     rounds: u8,
 }
 
-impl Misses {
+impl MissCounter {
     /// Counts an unanswered check that took this long. Returns the verdict, or `None` if another check is needed.
     ///
     /// A check that took much longer than its timeout is not counted: the host itself was delayed. Otherwise a pause of the whole machine would kill
     /// healthy daemons. After too many such checks, the decision is left to the supervisor's liveness checks or to the systemd watchdog.
-    pub fn one(&mut self, took: Duration) -> Option<Verdict> {
+    pub fn record(&mut self, elapsed: Duration) -> Option<Verdict> {
         self.rounds += 1;
-        self.counted += u8::from(took <= CHECK_TIMEOUT + LAG_MAX);
-        if self.counted >= CHECKS {
-            return Some(Verdict::Silent);
+        self.counted += u8::from(elapsed <= CHECK_TIMEOUT + LAG_MAX);
+        if self.counted >= MISSES_TO_HANG {
+            return Some(Verdict::Hung);
         }
         (self.rounds >= ROUNDS_MAX).then_some(Verdict::Unknown)
     }
 }
 
-/// True when a debugger has stopped the process. Then a missing answer does not prove a hang. Source: `docs/faults.md`, row 20.
-pub fn is_held(pid: u32) -> bool {
+/// True when a debugger has stopped the process. Then a missing response does not prove a hang. Source: `docs/faults.md`, row 20.
+pub fn is_stopped_by_debugger(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     // Search from the end, because the command name before the state may contain any character.
     stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with('t'))
@@ -59,15 +59,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn row_14_a_probe_that_the_host_was_late_for_kills_nobody() {
-        let (timely, late) = (CHECK_TIMEOUT, CHECK_TIMEOUT * 2);
+    fn row_14_checks_delayed_by_the_host_do_not_count() {
+        let (on_time, late) = (CHECK_TIMEOUT, CHECK_TIMEOUT * 2);
         let verdict = |rounds: &[Duration]| {
-            let mut misses = Misses::default();
-            rounds.iter().map(|took| misses.one(*took)).collect::<Vec<_>>()
+            let mut miss_counter = MissCounter::default();
+            rounds.iter().map(|elapsed| miss_counter.record(*elapsed)).collect::<Vec<_>>()
         };
-        assert_eq!(verdict(&[timely, timely]), [None, Some(Verdict::Silent)]);
-        assert_eq!(verdict(&[CHECK_TIMEOUT + LAG_MAX; 2]), [None, Some(Verdict::Silent)], "a little late is every host");
-        assert_eq!(verdict(&[late, timely, late, timely]), [None, None, None, Some(Verdict::Silent)]);
+        assert_eq!(verdict(&[on_time, on_time]), [None, Some(Verdict::Hung)]);
+        assert_eq!(verdict(&[CHECK_TIMEOUT + LAG_MAX; 2]), [None, Some(Verdict::Hung)], "a little late is every host");
+        assert_eq!(verdict(&[late, on_time, late, on_time]), [None, None, None, Some(Verdict::Hung)]);
         let mut rounds = vec![None; usize::from(ROUNDS_MAX)];
         rounds[usize::from(ROUNDS_MAX) - 1] = Some(Verdict::Unknown);
         assert_eq!(verdict(&vec![late; usize::from(ROUNDS_MAX)]), rounds);

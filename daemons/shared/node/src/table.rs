@@ -5,7 +5,7 @@ use wk_types::Daemon;
 
 /// Fields of the table about the node itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Head {
+pub struct TableHeader {
     /// Never decreases. Grows with each change of the slots of a pool.
     pub epoch: u64,
     /// Cluster node id.
@@ -18,43 +18,47 @@ pub struct Head {
 
 /// Slots that own the buckets of a pool.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Share {
+pub struct PoolAssignment {
     /// Pool.
     pub daemon: Daemon,
     /// Current slots.
     pub slots: Vec<u16>,
     /// Slots after the current move; empty: nothing moves.
-    pub next: Vec<u16>,
+    pub next_slots: Vec<u16>,
     /// True in the second step of the move.
     pub held: bool,
 }
 
-impl Share {
-    /// Creates a share without a move.
-    pub fn of(daemon: Daemon, slots: Vec<u16>) -> Self {
-        Self { daemon, slots, next: Vec::new(), held: false }
+impl PoolAssignment {
+    /// Creates an assignment without a move.
+    pub fn new(daemon: Daemon, slots: Vec<u16>) -> Self {
+        Self { daemon, slots, next_slots: Vec::new(), held: false }
     }
 }
 
 /// Builds the table, with rows sorted by name and the slots of each pool. The host adds the settings.
-pub fn build(head: Head, rows: impl IntoIterator<Item = pb::Instance>, pools: impl IntoIterator<Item = Share>) -> pb::Table {
+pub fn build(
+    header: TableHeader,
+    rows: impl IntoIterator<Item = pb::Instance>,
+    pools: impl IntoIterator<Item = PoolAssignment>,
+) -> pb::Table {
     let mut instances: Vec<pb::Instance> = rows.into_iter().collect();
     instances.sort_by(|a, b| a.name.cmp(&b.name));
-    let numbers = |mut slots: Vec<u16>| {
+    let sorted_u32 = |mut slots: Vec<u16>| {
         slots.sort_unstable();
         slots.into_iter().map(u32::from).collect()
     };
-    let pools = pools.into_iter().map(|share| pb::PoolSlots {
-        daemon: share.daemon.name().into(),
-        slots: numbers(share.slots),
-        next: numbers(share.next),
-        held: share.held,
+    let pools = pools.into_iter().map(|pool| pb::PoolSlots {
+        daemon: pool.daemon.name().into(),
+        slots: sorted_u32(pool.slots),
+        next: sorted_u32(pool.next_slots),
+        held: pool.held,
     });
     pb::Table {
-        epoch: head.epoch,
-        node_id: head.node_id,
-        admitted: head.admitted,
-        quiescing: head.quiescing,
+        epoch: header.epoch,
+        node_id: header.node_id,
+        admitted: header.admitted,
+        quiescing: header.quiescing,
         instances,
         pools: pools.collect(),
         settings: Vec::new(),

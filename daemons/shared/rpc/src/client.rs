@@ -29,7 +29,7 @@ use wk_types::{Daemon, InstanceName};
 
 use crate::limits::CALLS_IN_FLIGHT_MAX;
 use crate::table::TableWatch;
-use pending::Pending;
+use pending::PendingCalls;
 
 pub use wk_proto::cluster::v1::reply::Result as ReplyResult;
 pub use wk_proto::cluster::v1::request::Op;
@@ -38,7 +38,7 @@ pub use wk_proto::cluster::v1::request::Op;
 pub const FEATURES_HEADER: &str = "wk-features";
 
 /// Instance that serves the data stream.
-pub const CLUSTER: InstanceName = InstanceName { daemon: Daemon::Cluster, slot: 0 };
+pub const CLUSTER_INSTANCE: InstanceName = InstanceName { daemon: Daemon::Cluster, slot: 0 };
 
 /// A call to the cluster daemon failed.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -56,10 +56,10 @@ pub enum CallError {
         code: Code,
         /// Details for the log, never for a client.
         detail: String,
-        /// Pause before a retry; zero: none was requested.
+        /// Delay before a retry; zero: none was requested.
         retry_after: Duration,
     },
-    /// The answer does not fit the request, which is a bug of the cluster daemon.
+    /// The response does not fit the request, which is a bug of the cluster daemon.
     #[error("reply does not fit the request")]
     Mismatch,
 }
@@ -76,11 +76,11 @@ impl CallError {
     }
 
     /// True when the same request may succeed later.
-    pub fn retryable(&self) -> bool {
-        self.code().retryable()
+    pub fn is_retryable(&self) -> bool {
+        self.code().is_retryable()
     }
 
-    /// Returns the pause that the cluster requested before a retry; zero: none.
+    /// Returns the delay that the cluster requested before a retry; zero: none.
     pub fn retry_after(&self) -> Duration {
         match self {
             Self::Refused { retry_after, .. } => *retry_after,
@@ -98,15 +98,15 @@ impl From<pb::Error> for CallError {
 
 /// Client of the cluster daemon of this node. Cheap to clone; the connection ends with the last clone.
 #[derive(Clone)]
-pub struct ClusterData {
+pub struct ClusterDataClient {
     shared: Arc<Shared>,
     /// Ends the driver with the last clone. It is separate from `shared`, which the driver also holds.
     _driver: Arc<DriverGuard>,
 }
 
-impl fmt::Debug for ClusterData {
+impl fmt::Debug for ClusterDataClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ClusterData").field("open", &self.in_flight()).finish_non_exhaustive()
+        f.debug_struct("ClusterDataClient").field("open", &self.in_flight()).finish_non_exhaustive()
     }
 }
 
@@ -126,25 +126,25 @@ struct Shared {
     permits: Semaphore,
     /// True while there is a stream. Callers wait for it.
     connected: watch::Sender<bool>,
-    /// Last known feature level of the cluster, see [`ClusterData::features`].
-    features: AtomicU32,
-    /// See [`ClusterData::disk_is_short`].
-    disk_short: AtomicBool,
-    /// See [`ClusterData::content_epoch`].
+    /// Last known feature level of the cluster, see [`ClusterDataClient::feature_level`].
+    feature_level: AtomicU32,
+    /// See [`ClusterDataClient::is_disk_low`].
+    disk_low: AtomicBool,
+    /// See [`ClusterDataClient::content_epoch`].
     content_epoch: AtomicU64,
-    /// See [`ClusterData::changed_ms`].
-    changed_ms: AtomicI64,
+    /// See [`ClusterDataClient::last_change_ms`].
+    last_change_ms: AtomicI64,
 }
 
 /// Open requests and the sender to the current stream. They change together, so that no request is given to a stream that has ended.
 #[derive(Default)]
 struct State {
-    pending: Pending,
+    pending: PendingCalls,
     /// Sender to the current stream; `None`: there is no stream.
     stream: Option<mpsc::Sender<pb::Request>>,
 }
 
-impl ClusterData {
+impl ClusterDataClient {
     /// Finds the cluster daemon in `table` and keeps one stream to it. Must be called inside a tokio runtime.
     #[must_use]
     pub fn connect(table: TableWatch) -> Self {
@@ -152,33 +152,33 @@ impl ClusterData {
             state: Mutex::new(State::default()),
             permits: Semaphore::new(CALLS_IN_FLIGHT_MAX),
             connected: watch::channel(false).0,
-            features: AtomicU32::new(0),
-            disk_short: AtomicBool::new(false),
+            feature_level: AtomicU32::new(0),
+            disk_low: AtomicBool::new(false),
             content_epoch: AtomicU64::new(0),
-            changed_ms: AtomicI64::new(0),
+            last_change_ms: AtomicI64::new(0),
         });
         let task = tokio::spawn(driver::run(table, Arc::clone(&shared)));
         Self { shared, _driver: Arc::new(DriverGuard(task)) }
     }
 
-    /// Sends one request and waits for its answer, both within `deadline`. Waits for the connection if there is none.
+    /// Sends one request and waits for its response, both within `timeout`. Waits for the connection if there is none.
     ///
     /// # Errors
     /// [`CallError`]. After [`CallError::UnknownOutcome`] a write must be retried unchanged or looked up, never changed.
     ///
     /// # Cancel safety
     /// A cancelled call frees its slot. The request may still be carried out.
-    pub async fn call(&self, op: Op, deadline: Duration) -> Result<ReplyResult, CallError> {
-        let until = Instant::now() + deadline;
+    pub async fn call(&self, op: Op, timeout: Duration) -> Result<ReplyResult, CallError> {
+        let deadline = Instant::now() + timeout;
         let shared = &*self.shared;
         let _permit = match shared.permits.try_acquire() {
             Ok(permit) => permit,
-            Err(_) => timeout_at(until, shared.permits.acquire()).await.ok().and_then(Result::ok).ok_or(CallError::NotSent)?,
+            Err(_) => timeout_at(deadline, shared.permits.acquire()).await.ok().and_then(Result::ok).ok_or(CallError::NotSent)?,
         };
-        let (answer, answered) = oneshot::channel();
-        let id = shared.hand_over(op, answer, until).await.ok_or(CallError::NotSent)?;
-        let _open = OpenCall { shared, id };
-        match timeout_at(until, answered).await {
+        let (response_tx, response_rx) = oneshot::channel();
+        let id = shared.submit(op, response_tx, deadline).await.ok_or(CallError::NotSent)?;
+        let _guard = CallGuard { shared, id };
+        match timeout_at(deadline, response_rx).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) | Err(_) => Err(CallError::UnknownOutcome),
         }
@@ -198,14 +198,14 @@ impl ClusterData {
 
     /// Returns the feature level of the cluster, see [`wk_types::features`]. 0 before the first stream is open ([`Self::ready`]); without a stream,
     /// the last known value. Fast enough to be called for each message.
-    pub fn features(&self) -> u32 {
-        self.shared.features.load(Ordering::Relaxed)
+    pub fn feature_level(&self) -> u32 {
+        self.shared.feature_level.load(Ordering::Relaxed)
     }
 
     /// True when a disk of the cluster has less free space than twice the reserve, according to the last reply. Then the oldest events for backends
     /// must be dropped.
-    pub fn disk_is_short(&self) -> bool {
-        self.shared.disk_short.load(Ordering::Relaxed)
+    pub fn is_disk_low(&self) -> bool {
+        self.shared.disk_low.load(Ordering::Relaxed)
     }
 
     /// Returns a counter that increases with each restore of a backup, which may bring back older texts of messages. 0: no restore, or no reply yet.
@@ -214,9 +214,9 @@ impl ClusterData {
     }
 
     /// Time of the last edit or removal of any message, according to the last reply. While it stays the same, copies of messages need no check with
-    /// [`Self::current`]. Unit: ms since 1970.
-    pub fn changed_ms(&self) -> i64 {
-        self.shared.changed_ms.load(Ordering::Relaxed)
+    /// [`Self::current_messages`]. Unit: ms since 1970.
+    pub fn last_change_ms(&self) -> i64 {
+        self.shared.last_change_ms.load(Ordering::Relaxed)
     }
 
     /// Number of open requests: `0..=`[`CALLS_IN_FLIGHT_MAX`].
@@ -227,67 +227,67 @@ impl ClusterData {
 }
 
 impl Shared {
-    /// Registers `answer` and gives the request to the stream. Waits for a stream until `until`. Returns the id of the request.
-    async fn hand_over(&self, op: Op, answer: oneshot::Sender<pending::Answer>, until: Instant) -> Option<u64> {
-        let mut given = Some((op, answer));
+    /// Registers `response_tx` and gives the request to the stream. Waits for a stream until `deadline`. Returns the id of the request.
+    async fn submit(&self, op: Op, response_tx: oneshot::Sender<pending::CallResult>, deadline: Instant) -> Option<u64> {
+        let mut unsent = Some((op, response_tx));
         loop {
-            let tried = self.try_hand_over(&mut given);
-            if let HandOver::Done(id) = tried {
+            let result = self.try_submit(&mut unsent);
+            if let SubmitResult::Submitted(id) = result {
                 return Some(id);
             }
             let wait = async {
-                match tried {
-                    HandOver::Done(_) | HandOver::Closed => {}
+                match result {
+                    SubmitResult::Submitted(_) | SubmitResult::Closed => {}
                     // If the stream ends during the wait, the next round sees it.
-                    HandOver::Full(stream) => drop(stream.reserve().await),
-                    HandOver::NoStream => drop(self.connected.subscribe().wait_for(|c| *c).await),
+                    SubmitResult::Full(stream) => drop(stream.reserve().await),
+                    SubmitResult::NoStream => drop(self.connected.subscribe().wait_for(|c| *c).await),
                 }
             };
-            timeout_at(until, wait).await.ok()?;
+            timeout_at(deadline, wait).await.ok()?;
         }
     }
 
     /// Stores the sender to a new stream.
-    fn open(&self, stream: mpsc::Sender<pb::Request>) {
+    fn on_stream_open(&self, stream: mpsc::Sender<pb::Request>) {
         let mut state = self.state.lock();
         state.stream = Some(stream);
         self.connected.send_replace(true);
     }
 
     /// Handles the end of the stream. All its requests have an unknown outcome.
-    fn close(&self) {
+    fn on_stream_closed(&self) {
         let mut state = self.state.lock();
         self.connected.send_replace(false);
         state.stream = None;
         state.pending.clear();
     }
 
-    /// Moves the request out of `given` to the stream, if that has room.
-    fn try_hand_over(&self, given: &mut Option<(Op, oneshot::Sender<pending::Answer>)>) -> HandOver {
+    /// Moves the request out of `unsent` to the stream, if that has capacity.
+    fn try_submit(&self, unsent: &mut Option<(Op, oneshot::Sender<pending::CallResult>)>) -> SubmitResult {
         let mut state = self.state.lock();
-        let Some(stream) = state.stream.clone() else { return HandOver::NoStream };
-        let slot = match stream.try_reserve() {
-            Ok(slot) => slot,
+        let Some(stream) = state.stream.clone() else { return SubmitResult::NoStream };
+        let permit = match stream.try_reserve() {
+            Ok(permit) => permit,
             // The channel can be full despite the permits, because a cancelled call returns its permit while its request is still queued.
-            Err(TrySendError::Full(())) => return HandOver::Full(stream.clone()),
+            Err(TrySendError::Full(())) => return SubmitResult::Full(stream.clone()),
             Err(TrySendError::Closed(())) => {
                 state.stream = None;
                 self.connected.send_replace(false);
-                return HandOver::Closed;
+                return SubmitResult::Closed;
             }
         };
-        let (op, answer) = given.take().expect("the loop ends with the hand-over");
-        let id = state.pending.insert(answer);
-        slot.send(pb::Request { id, op: Some(op) });
-        HandOver::Done(id)
+        let (op, response_tx) = unsent.take().expect("the loop ends with the hand-over");
+        let id = state.pending.insert(response_tx);
+        permit.send(pb::Request { id, op: Some(op) });
+        SubmitResult::Submitted(id)
     }
 }
 
 /// Result of one attempt to give a request to the stream.
-enum HandOver {
+enum SubmitResult {
     /// The request was given to the stream and has this id.
-    Done(u64),
-    /// The stream has no room at the moment.
+    Submitted(u64),
+    /// The stream is full at the moment.
     Full(mpsc::Sender<pb::Request>),
     /// The stream has ended, but the driver has not noticed it yet.
     Closed,
@@ -295,13 +295,13 @@ enum HandOver {
     NoStream,
 }
 
-/// Frees the slot of a call that ends without an answer.
-struct OpenCall<'a> {
+/// Frees the slot of a call that ends without a response.
+struct CallGuard<'a> {
     shared: &'a Shared,
     id: u64,
 }
 
-impl Drop for OpenCall<'_> {
+impl Drop for CallGuard<'_> {
     fn drop(&mut self) {
         self.shared.state.lock().pending.take(self.id);
     }

@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clocks_run() {
+    fn clocks_return_plausible_values() {
         let before = monotonic_ms();
         assert!(before > 0 && monotonic_ms() >= before);
         assert!(unix_ms() > 1_700_000_000_000);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use hyper_util::rt::TokioIo;
 use tonic::transport::{Channel, Endpoint, Uri};
 
-use crate::limits::{CONNECT_TIMEOUT, FRAME_BYTES, WINDOW_BYTES};
+use crate::limits::{CONNECT_TIMEOUT, FRAME_BYTES_MAX, WINDOW_BYTES};
 use crate::socket::Socket;
 
 /// The socket could not be connected.
@@ -29,8 +29,8 @@ pub struct DialError {
 pub struct DialOptions {
     /// Interval and timeout of HTTP/2 pings, which are also sent while the channel is idle. `None`: no pings.
     pub keep_alive: Option<(Duration, Duration)>,
-    /// Timeout of a call until its answer or the beginning of its stream. `None`: no timeout.
-    pub answer_within: Option<Duration>,
+    /// Timeout of a call until its response or the beginning of its stream. `None`: no timeout.
+    pub response_timeout: Option<Duration>,
 }
 
 /// Connects a channel.
@@ -71,9 +71,9 @@ fn endpoint(options: DialOptions) -> Endpoint {
         .connect_timeout(CONNECT_TIMEOUT)
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES)
-        .max_frame_size(FRAME_BYTES);
-    let endpoint = match options.answer_within {
-        Some(within) => endpoint.timeout(within),
+        .max_frame_size(FRAME_BYTES_MAX);
+    let endpoint = match options.response_timeout {
+        Some(timeout) => endpoint.timeout(timeout),
         None => endpoint,
     };
     match options.keep_alive {

@@ -1,7 +1,7 @@
 //! Tracks which epochs (versions) of the node table this process has acknowledged.
 //! A process acknowledges an epoch when it has done everything that this table requires for a move of buckets.
 //!
-//! A process has several *parts* (its links, its pools). It reports an epoch when all parts have acknowledged it. A process without parts
+//! A process has several *ackers* (its links, its pools). It reports an epoch when all ackers have acknowledged it. A process without ackers
 //! acknowledges every epoch at once.
 //!
 //! With several nodes, the table is merged from several tables, each with its own epochs. The epoch of this node's table is reported to the
@@ -21,13 +21,13 @@ use wk_proto::node::v1 as pb;
 use wk_proto::node::v1::node_table_client::NodeTableClient;
 use wk_types::{Incarnation, NodeId};
 
-use crate::client::CLUSTER;
+use crate::client::CLUSTER_INSTANCE;
 use crate::dial::dial;
 use crate::limits::CONTROL_DEADLINE;
-use crate::table::{Met, Table};
+use crate::table::{SourceEpochs, Table};
 
-/// Pause before a failed report is repeated.
-const REPORT_PAUSE: Duration = Duration::from_millis(20);
+/// Delay before a failed report is repeated.
+const REPORT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Acknowledged epochs of this process.
 #[derive(Debug, Default)]
@@ -38,46 +38,46 @@ pub(crate) struct Epochs {
 
 #[derive(Debug, Default)]
 struct State {
-    parts: BTreeMap<u64, u64>,
-    next: u64,
+    ackers: BTreeMap<u64, u64>,
+    next_acker_id: u64,
     /// Epochs of the source tables, by the epoch of the merged table. Entries older than the last acknowledged epoch are removed.
-    made_of: BTreeMap<u64, Met>,
+    source_epochs: BTreeMap<u64, SourceEpochs>,
     /// Highest epoch that was reported to the supervisor.
-    reported: u64,
+    reported_to_supervisor: u64,
     /// Epochs that were reported to the cluster daemon, and its incarnation at that time.
-    told: (Incarnation, BTreeMap<NodeId, u64>),
+    reported_to_cluster: (Incarnation, BTreeMap<NodeId, u64>),
     /// Number of connections to a supervisor. A report to an earlier supervisor does not count for the current one.
-    servers: u64,
+    connect_count: u64,
 }
 
 impl State {
     fn acked(&self) -> Option<u64> {
-        self.parts.values().copied().min()
+        self.ackers.values().copied().min()
     }
 
-    /// Returns the source epochs of the newest table that all parts have acknowledged.
-    /// If there are no parts, that is `heard`, the newest table received.
-    fn met(&mut self, heard: u64) -> Met {
-        let acked = self.acked().unwrap_or(heard);
-        let Some((&from, met)) = self.made_of.range(..=acked).next_back() else { return Met::default() };
-        let met = met.clone();
-        self.made_of = self.made_of.split_off(&from);
-        met
+    /// Returns the source epochs of the newest table that all ackers have acknowledged.
+    /// If there are no ackers, that is the newest table received.
+    fn acked_sources(&mut self, latest_epoch: u64) -> SourceEpochs {
+        let acked = self.acked().unwrap_or(latest_epoch);
+        let Some((&epoch, sources)) = self.source_epochs.range(..=acked).next_back() else { return SourceEpochs::default() };
+        let sources = sources.clone();
+        self.source_epochs = self.source_epochs.split_off(&epoch);
+        sources
     }
 }
 
 impl Epochs {
     /// Stores the source epochs of a merged table.
-    pub(crate) fn made_of(&self, epoch: u64, met: Met) {
-        self.state.lock().made_of.insert(epoch, met);
+    pub(crate) fn record(&self, epoch: u64, sources: SourceEpochs) {
+        self.state.lock().source_epochs.insert(epoch, sources);
     }
 
-    pub(crate) fn part(self: &Arc<Self>) -> Part {
+    pub(crate) fn new_acker(self: &Arc<Self>) -> EpochAcker {
         let mut state = self.state.lock();
-        let id = state.next;
-        state.next += 1;
-        state.parts.insert(id, 0);
-        Part { id, epochs: Arc::clone(self) }
+        let id = state.next_acker_id;
+        state.next_acker_id += 1;
+        state.ackers.insert(id, 0);
+        EpochAcker { id, epochs: Arc::clone(self) }
     }
 
     pub(crate) fn acked(&self) -> Option<u64> {
@@ -85,28 +85,28 @@ impl Epochs {
     }
 
     /// Handles a new connection to a supervisor, which may not have the earlier reports.
-    pub(crate) fn forget(&self) {
+    pub(crate) fn on_reconnect(&self) {
         let mut state = self.state.lock();
-        state.reported = 0;
-        state.servers += 1;
+        state.reported_to_supervisor = 0;
+        state.connect_count += 1;
         drop(state);
         self.wake.notify_one();
     }
 }
 
-/// Part of a process, see [`crate::TableWatch::part`]. A dropped part no longer has to acknowledge anything.
+/// Handle with which a component acknowledges epochs, see [`crate::TableWatch::epoch_acker`]. A dropped acker no longer has to acknowledge anything.
 #[derive(Debug)]
-pub struct Part {
+pub struct EpochAcker {
     id: u64,
     epochs: Arc<Epochs>,
 }
 
-impl Part {
-    /// Acknowledges an epoch: this part has done everything that its table requires.
+impl EpochAcker {
+    /// Acknowledges an epoch: this component has done everything that its table requires.
     pub fn ack_epoch(&self, epoch: u64) {
         let mut state = self.epochs.state.lock();
         let before = state.acked();
-        if let Some(acked) = state.parts.get_mut(&self.id) {
+        if let Some(acked) = state.ackers.get_mut(&self.id) {
             *acked = (*acked).max(epoch);
         }
         let changed = state.acked() != before;
@@ -117,9 +117,9 @@ impl Part {
     }
 }
 
-impl Drop for Part {
+impl Drop for EpochAcker {
     fn drop(&mut self) {
-        self.epochs.state.lock().parts.remove(&self.id);
+        self.epochs.state.lock().ackers.remove(&self.id);
         self.epochs.wake.notify_one();
     }
 }
@@ -129,18 +129,18 @@ pub(crate) struct Reporter {
     pub(crate) node_sock: PathBuf,
     pub(crate) instance: String,
     pub(crate) incarnation: Incarnation,
-    pub(crate) began_in: u64,
+    pub(crate) session_losses: u64,
     pub(crate) epochs: Arc<Epochs>,
     pub(crate) table: watch::Receiver<Arc<Table>>,
 }
 
 /// Reports that must be sent now.
 #[derive(Debug, Default)]
-struct Due {
+struct DueReports {
     /// Epoch for the supervisor.
-    node: Option<u64>,
+    to_supervisor: Option<u64>,
     /// Epochs for the cluster daemon, with its incarnation and socket.
-    others: Option<(Incarnation, PathBuf, BTreeMap<NodeId, u64>)>,
+    to_cluster: Option<(Incarnation, PathBuf, BTreeMap<NodeId, u64>)>,
 }
 
 impl Reporter {
@@ -148,8 +148,8 @@ impl Reporter {
     pub(crate) async fn run(mut self) {
         loop {
             let table = Arc::clone(&self.table.borrow_and_update());
-            let (due, servers) = self.due(&table);
-            if due.node.is_none() && due.others.is_none() {
+            let (due, connect_count) = self.due_reports(&table);
+            if due.to_supervisor.is_none() && due.to_cluster.is_none() {
                 tokio::select! {
                     () = self.epochs.wake.notified() => {}
                     changed = self.table.changed() => if changed.is_err() {
@@ -159,41 +159,42 @@ impl Reporter {
                 continue;
             }
             if let Err(err) =
-                tokio::time::timeout(CONTROL_DEADLINE, self.report(due, servers)).await.unwrap_or(Err("deadline passed".into()))
+                tokio::time::timeout(CONTROL_DEADLINE, self.report(due, connect_count)).await.unwrap_or(Err("deadline passed".into()))
             {
                 tracing::debug!(err, "epoch was not reported");
-                tokio::time::sleep(REPORT_PAUSE).await;
+                tokio::time::sleep(REPORT_RETRY_DELAY).await;
             }
         }
     }
 
-    fn due(&self, table: &Table) -> (Due, u64) {
+    fn due_reports(&self, table: &Table) -> (DueReports, u64) {
         let mut state = self.epochs.state.lock();
-        let met = state.met(table.epoch);
-        let node = Some(met.node.min(table.met_elsewhere())).filter(|node| *node > state.reported);
-        let cluster = table.instance(CLUSTER).filter(|row| row.dialable() && met.cluster > 0);
-        let others = cluster.filter(|row| state.told != (row.incarnation, met.others.clone()));
-        let others = others.map(|row| (row.incarnation, row.link_socket.clone(), met.others));
-        (Due { node, others }, state.servers)
+        let sources = state.acked_sources(table.epoch);
+        let to_supervisor =
+            Some(sources.local.min(table.remote_acked_epoch())).filter(|to_supervisor| *to_supervisor > state.reported_to_supervisor);
+        let cluster = table.instance(CLUSTER_INSTANCE).filter(|row| row.is_dialable() && sources.cluster > 0);
+        let to_cluster = cluster.filter(|row| state.reported_to_cluster != (row.incarnation, sources.remote.clone()));
+        let to_cluster = to_cluster.map(|row| (row.incarnation, row.link_socket.clone(), sources.remote));
+        (DueReports { to_supervisor, to_cluster }, state.connect_count)
     }
 
-    async fn report(&self, due: Due, servers: u64) -> Result<(), String> {
-        if let Some(epoch) = due.node {
+    async fn report(&self, due_reports: DueReports, connect_count: u64) -> Result<(), String> {
+        if let Some(epoch) = due_reports.to_supervisor {
             let report = pb::EpochReport { instance: self.instance.clone(), incarnation: self.incarnation, epoch };
             let channel = dial(self.node_sock.clone()).await.map_err(|e| e.to_string())?;
             NodeTableClient::new(channel).report_epoch(report).await.map_err(|e| e.to_string())?;
             let mut state = self.epochs.state.lock();
-            if state.servers == servers {
-                state.reported = state.reported.max(epoch);
+            if state.connect_count == connect_count {
+                state.reported_to_supervisor = state.reported_to_supervisor.max(epoch);
             }
         }
-        if let Some((life, socket, met)) = due.others {
-            let tables = met.iter().map(|(node, epoch)| (u32::from(node.0), *epoch)).collect();
-            let (instance, losses) = (self.instance.clone(), Some(self.began_in));
+        if let Some((cluster_incarnation, socket, remote_epochs)) = due_reports.to_cluster {
+            let tables = remote_epochs.iter().map(|(node_id, epoch)| (u32::from(node_id.0), *epoch)).collect();
+            let (instance, losses) = (self.instance.clone(), Some(self.session_losses));
             let request = MetRequest { instance, incarnation: self.incarnation, tables, losses };
             let channel = dial(socket).await.map_err(|e| e.to_string())?;
             NodesClient::new(channel).met(request).await.map_err(|e| e.to_string())?;
-            self.epochs.state.lock().told = (life, met);
+            self.epochs.state.lock().reported_to_cluster = (cluster_incarnation, remote_epochs);
         }
         Ok(())
     }
@@ -204,10 +205,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_slowest_part_counts_and_one_that_left_does_not() {
+    fn acked_epoch_is_the_minimum_of_live_ackers() {
         let epochs: Arc<Epochs> = Arc::default();
         assert_eq!(epochs.acked(), None);
-        let (a, b) = (epochs.part(), epochs.part());
+        let (a, b) = (epochs.new_acker(), epochs.new_acker());
         a.ack_epoch(5);
         assert_eq!(epochs.acked(), Some(0));
         b.ack_epoch(4);
@@ -218,20 +219,20 @@ mod tests {
     }
 
     #[test]
-    fn what_was_met_is_said_in_the_epochs_of_each_table() {
+    fn acked_epoch_maps_to_source_epochs() {
         let epochs: Arc<Epochs> = Arc::default();
-        let part = epochs.part();
-        let of = |node, other| Met { node, cluster: 1, others: BTreeMap::from([(NodeId(2), other)]) };
-        epochs.made_of(5, of(4, 7));
-        epochs.made_of(6, of(4, 8));
-        epochs.made_of(9, of(5, 8));
-        let met = || epochs.state.lock().met(9);
-        assert_eq!(met(), Met::default(), "nothing yet");
-        part.ack_epoch(8);
-        assert_eq!(met(), of(4, 8));
-        part.ack_epoch(9);
-        assert_eq!((met(), epochs.state.lock().made_of.len()), (of(5, 8), 1));
-        drop(part);
-        assert_eq!(met(), of(5, 8), "a process without parts");
+        let acker = epochs.new_acker();
+        let source_epochs = |local, other| SourceEpochs { local, cluster: 1, remote: BTreeMap::from([(NodeId(2), other)]) };
+        epochs.record(5, source_epochs(4, 7));
+        epochs.record(6, source_epochs(4, 8));
+        epochs.record(9, source_epochs(5, 8));
+        let sources = || epochs.state.lock().acked_sources(9);
+        assert_eq!(sources(), SourceEpochs::default(), "nothing yet");
+        acker.ack_epoch(8);
+        assert_eq!(sources(), source_epochs(4, 8));
+        acker.ack_epoch(9);
+        assert_eq!((sources(), epochs.state.lock().source_epochs.len()), (source_epochs(5, 8), 1));
+        drop(acker);
+        assert_eq!(sources(), source_epochs(5, 8), "a process without parts");
     }
 }

@@ -5,16 +5,16 @@ use std::time::Duration;
 /// HTTP/2 flow-control window of a stream and of a connection. It is larger than the two batches of 256 KiB in flight. Unit: bytes.
 pub const WINDOW_BYTES: u32 = 8 << 20;
 /// Largest HTTP/2 frame. Unit: bytes.
-pub const FRAME_BYTES: u32 = 256 << 10;
+pub const FRAME_BYTES_MAX: u32 = 256 << 10;
 /// Maximum size of a gRPC message. It is larger than a batch with a single message of the largest size. Unit: bytes.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// Timeout of a connection attempt. A Unix socket accepts at once or not at all.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Shortest pause before a reconnect; see [`crate::backoff::Backoff`].
-pub const RECONNECT_MIN: Duration = Duration::from_millis(50);
-/// Longest pause before a reconnect; see [`crate::backoff::Backoff`].
-pub const RECONNECT_MAX: Duration = Duration::from_secs(1);
-/// Maximum number of open requests of one [`crate::ClusterData`]. Further callers wait.
+/// Shortest delay before a reconnect; see [`crate::backoff::Backoff`].
+pub const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(50);
+/// Longest delay before a reconnect; see [`crate::backoff::Backoff`].
+pub const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(1);
+/// Maximum number of open requests of one [`crate::ClusterDataClient`]. Further callers wait.
 pub const CALLS_IN_FLIGHT_MAX: usize = 4096;
 /// Deadline of a control call.
 pub const CONTROL_DEADLINE: Duration = Duration::from_secs(5);

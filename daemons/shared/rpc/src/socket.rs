@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tonic::transport::server::Connected;
 
 /// Minimum and maximum size of one read. The buffer must be zeroed for each read, so its size adapts to the amount of data received. Unit: bytes.
-const READ_BYTES: (usize, usize) = (2 << 10, 64 << 10);
+const READ_BYTES_RANGE: (usize, usize) = (2 << 10, 64 << 10);
 
 /// A socket with both directions.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ pub struct Socket {
 pub struct ReadHalf {
     socket: Arc<AsyncFd<UnixStream>>,
     /// Size of the next read. Unit: bytes.
-    room: usize,
+    read_bytes: usize,
 }
 
 /// Sending direction of a socket. Dropping it closes this direction.
@@ -37,7 +37,7 @@ pub struct ReadHalf {
 pub struct WriteHalf {
     socket: Arc<AsyncFd<UnixStream>>,
     /// Second handle of the socket, while a write waits for free space.
-    full: Option<AsyncFd<UnixStream>>,
+    write_waiter: Option<AsyncFd<UnixStream>>,
 }
 
 impl Socket {
@@ -54,9 +54,9 @@ impl Socket {
     /// # Errors
     /// The runtime cannot watch the socket.
     pub fn new(stream: tokio::net::UnixStream) -> io::Result<Self> {
-        let socket = Arc::new(watch(stream.into_std()?, Interest::READABLE)?);
-        let read = ReadHalf { socket: Arc::clone(&socket), room: READ_BYTES.0 };
-        Ok(Self { read, write: WriteHalf { socket, full: None } })
+        let socket = Arc::new(register(stream.into_std()?, Interest::READABLE)?);
+        let read = ReadHalf { socket: Arc::clone(&socket), read_bytes: READ_BYTES_RANGE.0 };
+        Ok(Self { read, write: WriteHalf { socket, write_waiter: None } })
     }
 
     /// Splits the socket into its two directions.
@@ -66,7 +66,7 @@ impl Socket {
 }
 
 #[expect(deprecated, reason = "the other way is unsafe, for types that may give their descriptor away: a socket of std keeps its own")]
-fn watch(socket: UnixStream, interest: Interest) -> io::Result<AsyncFd<UnixStream>> {
+fn register(socket: UnixStream, interest: Interest) -> io::Result<AsyncFd<UnixStream>> {
     AsyncFd::with_interest(socket, interest)
 }
 
@@ -75,15 +75,15 @@ impl AsyncRead for ReadHalf {
         let this = &mut *self;
         loop {
             let mut readable = ready!(this.socket.poll_read_ready(cx))?;
-            let room = this.room.min(out.remaining());
-            match this.socket.get_ref().read(out.initialize_unfilled_to(room)) {
+            let read_bytes = this.read_bytes.min(out.remaining());
+            match this.socket.get_ref().read(out.initialize_unfilled_to(read_bytes)) {
                 Ok(count) => {
                     // A short read means that the socket is empty. New data will wake the task again.
-                    if (1..room).contains(&count) {
+                    if (1..read_bytes).contains(&count) {
                         readable.clear_ready();
                     }
                     out.advance(count);
-                    this.room = (count * 2).clamp(READ_BYTES.0, READ_BYTES.1);
+                    this.read_bytes = (count * 2).clamp(READ_BYTES_RANGE.0, READ_BYTES_RANGE.1);
                     return Poll::Ready(Ok(()));
                 }
                 Err(err) if err.kind() == io::ErrorKind::WouldBlock => readable.clear_ready(),
@@ -96,13 +96,13 @@ impl AsyncRead for ReadHalf {
 impl WriteHalf {
     fn poll(&mut self, cx: &mut Context<'_>, write: impl Fn(&UnixStream) -> io::Result<usize>) -> Poll<io::Result<usize>> {
         loop {
-            if let Some(full) = &self.full {
-                ready!(full.poll_write_ready(cx))?.retain_ready();
-                self.full = None;
+            if let Some(write_waiter) = &self.write_waiter {
+                ready!(write_waiter.poll_write_ready(cx))?.retain_ready();
+                self.write_waiter = None;
             }
             match write(self.socket.get_ref()) {
                 Err(err) if err.kind() == io::ErrorKind::WouldBlock => {
-                    self.full = Some(watch(self.socket.get_ref().try_clone()?, Interest::WRITABLE)?);
+                    self.write_waiter = Some(register(self.socket.get_ref().try_clone()?, Interest::WRITABLE)?);
                 }
                 written => return Poll::Ready(written),
             }
@@ -115,8 +115,8 @@ impl AsyncWrite for WriteHalf {
         self.poll(cx, |mut socket| socket.write(bytes))
     }
 
-    fn poll_write_vectored(mut self: Pin<&mut Self>, cx: &mut Context<'_>, parts: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
-        self.poll(cx, |mut socket| socket.write_vectored(parts))
+    fn poll_write_vectored(mut self: Pin<&mut Self>, cx: &mut Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        self.poll(cx, |mut socket| socket.write_vectored(slices))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -150,8 +150,8 @@ impl AsyncWrite for Socket {
         Pin::new(&mut self.write).poll_write(cx, bytes)
     }
 
-    fn poll_write_vectored(mut self: Pin<&mut Self>, cx: &mut Context<'_>, parts: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.write).poll_write_vectored(cx, parts)
+    fn poll_write_vectored(mut self: Pin<&mut Self>, cx: &mut Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.write).poll_write_vectored(cx, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -186,36 +186,36 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn room_is_watched_only_while_a_write_waits_for_it() {
+    async fn writability_is_watched_only_while_a_write_blocks() {
         let (mut ours, mut theirs) = pair();
         let mut written = 0;
         while let Some(count) = ours.write(&[7; 10_000]).now_or_never() {
-            assert!(ours.write.full.is_none());
+            assert!(ours.write.write_waiter.is_none());
             written += count.unwrap();
         }
-        assert!(ours.write.full.is_some() && written > 0);
+        assert!(ours.write.write_waiter.is_some() && written > 0);
         let mut read = vec![0; written];
         theirs.read_exact(&mut read).await.unwrap();
         assert_eq!(read, vec![7; written]);
         ours.write_all(b"more").await.unwrap();
-        assert!(ours.write.full.is_none());
+        assert!(ours.write.write_waiter.is_none());
     }
 
     #[tokio::test]
-    async fn much_goes_both_ways_and_each_side_ends_for_itself() {
+    async fn large_duplex_transfer_with_half_close() {
         let (ours, theirs) = pair();
         let sent: Vec<u8> = (0..5_000_000_u32).map(|n| n.to_le_bytes()[n as usize % 3]).collect();
-        let speak = async |socket: Socket| {
-            let ((mut read, mut write), mut heard) = (socket.into_split(), Vec::new());
-            let say = async {
+        let exchange = async |socket: Socket| {
+            let ((mut read, mut write), mut received) = (socket.into_split(), Vec::new());
+            let send = async {
                 write.write_all(&sent).await.unwrap();
                 drop(write);
             };
-            let ((), heard_all) = tokio::join!(say, read.read_to_end(&mut heard));
-            heard_all.unwrap();
-            heard
+            let ((), read_result) = tokio::join!(send, read.read_to_end(&mut received));
+            read_result.unwrap();
+            received
         };
-        let (here, there) = tokio::join!(speak(ours), speak(theirs));
-        assert!(here == sent && there == sent);
+        let (our_received, their_received) = tokio::join!(exchange(ours), exchange(theirs));
+        assert!(our_received == sent && their_received == sent);
     }
 }

@@ -22,9 +22,9 @@ pub fn code_of(status: &Status) -> Option<Code> {
 }
 
 /// True when the call can be retried. Uses the code of the status, or else the gRPC code (the connection was lost or refused).
-pub fn retryable(status: &Status) -> bool {
+pub fn is_retryable(status: &Status) -> bool {
     match code_of(status) {
-        Some(code) => code.retryable(),
+        Some(code) => code.is_retryable(),
         None => matches!(status.code(), GrpcCode::Unavailable | GrpcCode::DeadlineExceeded | GrpcCode::Cancelled),
     }
 }
@@ -46,13 +46,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn code_survives_the_trip() {
+    fn code_round_trips_through_status() {
         let status = with_code(Code::Fenced, "generation 3 is over");
         assert_eq!(code_of(&status), Some(Code::Fenced));
         assert_eq!(status.code(), GrpcCode::FailedPrecondition);
-        assert!(!retryable(&status));
-        assert!(retryable(&with_code(Code::NotReady, "")));
+        assert!(!is_retryable(&status));
+        assert!(is_retryable(&with_code(Code::NotReady, "")));
         assert_eq!(code_of(&Status::internal("x")), None);
-        assert!(retryable(&Status::unavailable("gone")));
+        assert!(is_retryable(&Status::unavailable("gone")));
     }
 }

@@ -5,14 +5,14 @@ use std::path::PathBuf;
 
 use wk_proto::cluster::v1::ClusterTable;
 use wk_proto::node::v1 as pb;
-use wk_types::{Bucket, Daemon, Incarnation, InstanceName, NodeId, Place};
+use wk_types::{Bucket, Daemon, Incarnation, InstanceName, NodeId, ProcessAddr};
 
-mod shares;
+mod nodes;
 mod watch;
 
-use shares::{Cluster, Node, Share, place};
+use nodes::{Cluster, Node, PoolSlots, addr_on};
 
-pub use watch::{TableWatch, follow_node, watch, watch_among};
+pub use watch::{TableWatch, follow_node, watch, watch_in_cluster};
 pub use wk_proto::node::v1::State as RowState;
 
 /// Name of the table's socket inside the runtime folder.
@@ -21,7 +21,7 @@ pub const NODE_SOCKET: &str = "node.sock";
 /// Processes with their sockets, and the owners of buckets. It is the table of this node, merged with data of the cluster if there are other nodes. A
 /// table is a snapshot, and a newer one replaces it.
 ///
-/// Processes are identified by their *place*: node and slot. On this node, the place is just the slot number.
+/// Processes are identified by their address: node and slot. On this node, the address is just the slot number.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Table {
     /// Grows with each change of owners on any node; 0: no table was received yet. On a single node it is the epoch of the node's own table.
@@ -32,20 +32,20 @@ pub struct Table {
     pub admitted: bool,
     /// The node is stopping.
     pub quiescing: bool,
-    here: Node,
+    local: Node,
     /// `None`: this node is alone.
     cluster: Option<Box<Cluster>>,
 }
 
 /// Epochs of the source tables of a merged table. A process that acknowledges the merged table acknowledges all of them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Met {
+pub struct SourceEpochs {
     /// Epoch of this node's table.
-    pub node: u64,
+    pub local: u64,
     /// Epoch of the cluster's table; 0: there is none.
     pub cluster: u64,
     /// Epochs of the tables of other nodes.
-    pub others: BTreeMap<NodeId, u64>,
+    pub remote: BTreeMap<NodeId, u64>,
 }
 
 /// Row of an instance. It exists from the start of the process.
@@ -69,7 +69,7 @@ pub struct Row {
 
 impl Row {
     /// True when the process can be connected: it was started, and its exit was not seen.
-    pub fn dialable(&self) -> bool {
+    pub fn is_dialable(&self) -> bool {
         self.incarnation != 0
             && !self.link_socket.as_os_str().is_empty()
             && !matches!(
@@ -87,154 +87,154 @@ impl Row {
 }
 
 impl Table {
-    /// Merges the table of this node with that of the cluster. `before` is the previous table of this process.
-    pub fn merged(own: pb::Table, cluster: ClusterTable, before: &Self) -> Self {
-        let mut table = Self::from(own);
-        table.cluster = Some(Box::new(Cluster::seen_by(table.node_id, cluster)));
-        let same = before.epoch > 0 && table.met() == before.met();
-        table.epoch = if same { before.epoch } else { table.owner_epoch().max(before.epoch + 1) };
+    /// Merges the table of this node with that of the cluster. `previous` is the previous table of this process.
+    pub fn merged(local: pb::Table, cluster: ClusterTable, previous: &Self) -> Self {
+        let mut table = Self::from(local);
+        table.cluster = Some(Box::new(Cluster::for_node(table.node_id, cluster)));
+        let is_unchanged = previous.epoch > 0 && table.source_epochs() == previous.source_epochs();
+        table.epoch = if is_unchanged { previous.epoch } else { table.owner_epoch().max(previous.epoch + 1) };
         table
     }
 
     /// Returns the epochs of the source tables.
-    pub fn met(&self) -> Met {
-        let (cluster, others) = self.cluster.as_ref().map(|cluster| (cluster.epoch, cluster.epochs())).unwrap_or_default();
-        Met { node: self.here.epoch, cluster, others }
+    pub fn source_epochs(&self) -> SourceEpochs {
+        let (cluster, remote) = self.cluster.as_ref().map(|cluster| (cluster.epoch, cluster.epochs())).unwrap_or_default();
+        SourceEpochs { local: self.local.epoch, cluster, remote }
     }
 
     /// Returns the newest epoch of this node's table that the processes on other nodes have acknowledged. On a single node it is `u64::MAX`.
-    pub fn met_elsewhere(&self) -> u64 {
-        self.cluster.as_ref().map_or(u64::MAX, |cluster| cluster.met)
+    pub fn remote_acked_epoch(&self) -> u64 {
+        self.cluster.as_ref().map_or(u64::MAX, |cluster| cluster.remote_acked_epoch)
     }
 
     /// Returns the epoch that the processes of this node use as fencing token when they take over buckets.
     /// It is the same in all of them and never decreases.
     pub fn owner_epoch(&self) -> u64 {
-        self.here.epoch + self.cluster.as_ref().map_or(0, |cluster| cluster.epoch)
+        self.local.epoch + self.cluster.as_ref().map_or(0, |cluster| cluster.epoch)
     }
 
-    /// Returns the id of this node for [`wk_types::ConnId::place`]. 0 on a single node, where all connections are local.
-    pub fn among(&self) -> NodeId {
+    /// Returns the id of this node for [`wk_types::ConnId::gateway_addr`]. 0 on a single node, where all connections are local.
+    pub fn cluster_node_id(&self) -> NodeId {
         if self.cluster.is_some() { self.node_id } else { NodeId(0) }
     }
 
     /// Returns the node on which a daemon works. `None`: on every node.
-    fn home(&self, daemon: Daemon) -> Option<NodeId> {
-        self.cluster.as_ref()?.home(daemon)
+    fn serving_node(&self, daemon: Daemon) -> Option<NodeId> {
+        self.cluster.as_ref()?.serving_node(daemon)
     }
 
     fn node(&self, id: NodeId) -> Option<&Node> {
-        if id.0 == 0 { Some(&self.here) } else { self.cluster.as_ref()?.others.get(&id) }
+        if id.0 == 0 { Some(&self.local) } else { self.cluster.as_ref()?.others.get(&id) }
     }
 
     /// Returns all nodes that are up, beginning with this one.
     fn nodes(&self) -> impl Iterator<Item = (NodeId, &Node)> {
         let others = self.cluster.iter().flat_map(|cluster| cluster.others.iter().map(|(id, node)| (*id, node)));
-        std::iter::once((NodeId(0), &self.here)).chain(others)
+        std::iter::once((NodeId(0), &self.local)).chain(others)
     }
 
     /// Returns the slots of a pool, with their node.
-    fn share(&self, daemon: Daemon) -> Option<(NodeId, &Share)> {
-        let home = self.home(daemon).unwrap_or_default();
-        Some((home, self.node(home)?.share(daemon)?))
+    fn pool_slots(&self, daemon: Daemon) -> Option<(NodeId, &PoolSlots)> {
+        let serving_node = self.serving_node(daemon).unwrap_or_default();
+        Some((serving_node, self.node(serving_node)?.pool_slots(daemon)?))
     }
 
     /// Returns the process that owns `bucket` in the pool of `daemon`, even if it is not running. `None`: the pool is unknown, or its node is down.
-    pub fn owner(&self, daemon: Daemon, bucket: Bucket) -> Option<Place> {
-        let (home, share) = self.share(daemon)?;
-        share.owner(bucket).map(place(home))
+    pub fn owner(&self, daemon: Daemon, bucket: Bucket) -> Option<ProcessAddr> {
+        let (serving_node, pool) = self.pool_slots(daemon)?;
+        pool.owner(bucket).map(addr_on(serving_node))
     }
 
     /// Returns the owner after the current move. Without a move it is the current owner.
     #[must_use]
-    pub fn next(&self, daemon: Daemon, bucket: Bucket) -> Option<Place> {
-        let (home, share) = self.share(daemon)?;
-        share.next(bucket).map(place(home))
+    pub fn next_owner(&self, daemon: Daemon, bucket: Bucket) -> Option<ProcessAddr> {
+        let (serving_node, pool) = self.pool_slots(daemon)?;
+        pool.next(bucket).map(addr_on(serving_node))
     }
 
     /// Returns the owners of all buckets, now and after the current move.
-    pub fn owners(&self, daemon: Daemon) -> impl Iterator<Item = [Option<Place>; 2]> {
-        let share = self.share(daemon);
+    pub fn owners(&self, daemon: Daemon) -> impl Iterator<Item = [Option<ProcessAddr>; 2]> {
+        let pool = self.pool_slots(daemon);
         Bucket::all().map(move |bucket| {
-            let Some((home, share)) = share else { return [None, None] };
-            let now = share.owner(bucket).map(place(home));
-            [now, if share.is_moving() { share.next(bucket).map(place(home)) } else { now }]
+            let Some((serving_node, pool)) = pool else { return [None, None] };
+            let now = pool.owner(bucket).map(addr_on(serving_node));
+            [now, if pool.is_moving() { pool.next(bucket).map(addr_on(serving_node)) } else { now }]
         })
     }
 
     /// True when buckets of the pool are moving to other owners.
     pub fn is_moving(&self, daemon: Daemon) -> bool {
-        self.share(daemon).is_some_and(|(_, share)| share.is_moving())
+        self.pool_slots(daemon).is_some_and(|(_, pool)| pool.is_moving())
     }
 
     /// True when `bucket` is moving to another owner in the pool of `daemon`.
     #[must_use]
-    pub fn moves(&self, daemon: Daemon, bucket: Bucket) -> bool {
-        self.is_moving(daemon) && self.next(daemon, bucket) != self.owner(daemon, bucket)
+    pub fn is_bucket_moving(&self, daemon: Daemon, bucket: Bucket) -> bool {
+        self.is_moving(daemon) && self.next_owner(daemon, bucket) != self.owner(daemon, bucket)
     }
 
     /// True in the second step of a move: no items for moving buckets are sent any more.
-    pub fn held(&self, daemon: Daemon) -> bool {
-        self.share(daemon).is_some_and(|(_, share)| share.is_held())
+    pub fn is_pool_held(&self, daemon: Daemon) -> bool {
+        self.pool_slots(daemon).is_some_and(|(_, pool)| pool.is_held())
     }
 
     /// True when `bucket` is in the second step of a move.
-    pub fn is_held(&self, daemon: Daemon, bucket: Bucket) -> bool {
-        self.held(daemon) && self.moves(daemon, bucket)
+    pub fn is_bucket_held(&self, daemon: Daemon, bucket: Bucket) -> bool {
+        self.is_pool_held(daemon) && self.is_bucket_moving(daemon, bucket)
     }
 
-    /// Returns the places that get buckets in the current move.
-    pub fn next_owners(&self, daemon: Daemon) -> BTreeSet<Place> {
+    /// Returns the addresses that get buckets in the current move.
+    pub fn next_owners(&self, daemon: Daemon) -> BTreeSet<ProcessAddr> {
         self.owners(daemon).filter(|[now, next]| now != next).filter_map(|[_, next]| next).collect()
     }
 
-    /// True when every bucket of the pool has the same owner as in `before`.
-    pub fn same_owners(&self, before: &Self, daemon: Daemon) -> bool {
-        self.owners(daemon).map(|[now, _]| now).eq(before.owners(daemon).map(|[now, _]| now))
+    /// True when every bucket of the pool has the same owner as in `previous`.
+    pub fn has_same_owners(&self, previous: &Self, daemon: Daemon) -> bool {
+        self.owners(daemon).map(|[now, _]| now).eq(previous.owners(daemon).map(|[now, _]| now))
     }
 
-    /// True when processes of this kind are active on a node: gateways on every node, the others only on the home node.
-    pub fn works(&self, daemon: Daemon, node: NodeId) -> bool {
-        self.home(daemon).is_none_or(|home| home == node)
+    /// True when processes of this kind are active on a node: gateways on every node, the others only on the serving node.
+    pub fn is_active_on(&self, daemon: Daemon, node: NodeId) -> bool {
+        self.serving_node(daemon).is_none_or(|serving_node| serving_node == node)
     }
 
-    /// Returns the places of a daemon on all nodes: its processes, and slots that own buckets now or after the move.
-    pub fn places(&self, daemon: Daemon) -> BTreeSet<Place> {
-        self.nodes().flat_map(|(id, node)| node.slots(daemon).into_iter().map(place(id))).collect()
+    /// Returns the addresses of a daemon on all nodes: its processes, and slots that own buckets now or after the move.
+    pub fn addrs(&self, daemon: Daemon) -> BTreeSet<ProcessAddr> {
+        self.nodes().flat_map(|(id, node)| node.slots(daemon).into_iter().map(addr_on(id))).collect()
     }
 
-    /// True when a process is at this place, or is planned there. False: it will not return, perhaps because its node is down.
-    pub fn expects(&self, daemon: Daemon, place: Place) -> bool {
-        self.node(place.node()).is_some_and(|node| node.expects(InstanceName { daemon, slot: place.slot() }))
+    /// True when a process is at this address, or is planned there. False: it will not return, perhaps because its node is down.
+    pub fn is_expected(&self, daemon: Daemon, addr: ProcessAddr) -> bool {
+        self.node(addr.node()).is_some_and(|node| node.is_expected(InstanceName { daemon, slot: addr.slot() }))
     }
 
-    /// Like [`Self::expects`], but the daemon must also be active on that node ([`Self::works`]).
+    /// Like [`Self::is_expected`], but the daemon must also be active on that node ([`Self::is_active_on`]).
     /// False: its unfinished items belong to the next owners.
-    pub fn relies_on(&self, daemon: Daemon, place: Place) -> bool {
-        self.works(daemon, place.node()) && self.expects(daemon, place)
+    pub fn is_expected_active(&self, daemon: Daemon, addr: ProcessAddr) -> bool {
+        self.is_active_on(daemon, addr.node()) && self.is_expected(daemon, addr)
     }
 
-    /// Returns the row of the process at a place. `None`: the table has no such process.
-    pub fn row(&self, daemon: Daemon, place: Place) -> Option<&Row> {
-        self.node(place.node())?.instances.get(&InstanceName { daemon, slot: place.slot() })
+    /// Returns the row of the process at an address. `None`: the table has no such process.
+    pub fn row(&self, daemon: Daemon, addr: ProcessAddr) -> Option<&Row> {
+        self.node(addr.node())?.instances.get(&InstanceName { daemon, slot: addr.slot() })
     }
 
     /// Returns the rows of one daemon on **all nodes**.
-    pub fn everywhere(&self, daemon: Daemon) -> impl Iterator<Item = (Place, &Row)> {
+    pub fn rows_on_all_nodes(&self, daemon: Daemon) -> impl Iterator<Item = (ProcessAddr, &Row)> {
         self.nodes().flat_map(move |(id, node)| {
             let rows = node.instances.values().filter(move |row| row.name.daemon == daemon);
-            rows.map(move |row| (Place::new(id, row.name.slot), row))
+            rows.map(move |row| (ProcessAddr::new(id, row.name.slot), row))
         })
     }
 
     /// Returns the row of an instance of this node. `None`: the table has no such instance.
     pub fn instance(&self, name: InstanceName) -> Option<&Row> {
-        self.here.instances.get(&name)
+        self.local.instances.get(&name)
     }
 
     /// Returns all rows of this node, sorted by name.
     pub fn instances(&self) -> impl Iterator<Item = &Row> {
-        self.here.instances.values()
+        self.local.instances.values()
     }
 
     /// Returns the rows of one daemon on **this node**, in the order of their slots.
@@ -251,13 +251,13 @@ impl From<pb::Table> for Table {
             node_id: NodeId(u16::try_from(table.node_id).unwrap_or(0)),
             admitted: table.admitted,
             quiescing: table.quiescing,
-            here: Node::from(table),
+            local: Node::from(table),
             cluster: None,
         }
     }
 }
 
-fn row(row: pb::Instance) -> Option<Row> {
+fn parse_row(row: pb::Instance) -> Option<Row> {
     let state = row.state();
     Some(Row {
         name: row.name.parse().ok()?,

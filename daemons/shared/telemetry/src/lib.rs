@@ -5,16 +5,16 @@
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
-mod limited;
 mod log;
 mod merge;
 mod metrics;
 mod process;
+mod rate_limit;
 pub mod trace;
 
-pub use limited::RateLimited;
 pub use log::{FilterError, Format, InitError, LogHandle, init};
 pub use merge::merge;
 pub use metrics::{CounterGrid, CounterVec, GaugeVec, Grid, HistogramGrid, HistogramVec, LATENCY_BUCKETS_S, Label, Metrics};
 pub use prometheus::local::LocalHistogram;
 pub use prometheus::{Histogram, IntCounter, IntGauge};
+pub use rate_limit::LogRateLimiter;

@@ -33,7 +33,7 @@ pub enum InitError {
     Filter(#[from] FilterError),
     /// The process has a subscriber already.
     #[error("log subscriber was installed before")]
-    Twice,
+    AlreadyInstalled,
 }
 
 /// The filter does not parse, or the subscriber is gone.
@@ -45,7 +45,7 @@ pub struct FilterError(String);
 #[derive(Clone)]
 pub struct LogHandle {
     filter: reload::Handle<Targets, Registry>,
-    first: Targets,
+    initial_filter: Targets,
 }
 
 impl fmt::Debug for LogHandle {
@@ -67,7 +67,7 @@ impl LogHandle {
     /// Restores the filter that was set at the start.
     pub fn reset_filter(&self) {
         // This fails only when the subscriber is gone, and then nothing is logged.
-        self.filter.reload(self.first.clone()).unwrap_or_default();
+        self.filter.reload(self.initial_filter.clone()).unwrap_or_default();
     }
 }
 
@@ -76,21 +76,21 @@ impl LogHandle {
 /// # Errors
 /// [`InitError`] when the filter does not parse or a subscriber exists.
 pub fn init(directives: &str, format: Format) -> Result<LogHandle, InitError> {
-    let first = parse(directives)?;
-    let (filter, handle) = reload::Layer::new(first.clone());
+    let initial_filter = parse(directives)?;
+    let (filter, handle) = reload::Layer::new(initial_filter.clone());
     let registry = tracing_subscriber::registry().with(filter);
     let installed = match format {
         Format::Text => {
-            let lines = tracing_subscriber::fmt::layer().with_writer(io::stderr).with_ansi(io::stderr().is_terminal());
-            registry.with(lines).try_init()
+            let layer = tracing_subscriber::fmt::layer().with_writer(io::stderr).with_ansi(io::stderr().is_terminal());
+            registry.with(layer).try_init()
         }
         Format::Json => {
-            let lines = tracing_subscriber::fmt::layer().json().flatten_event(true).with_writer(io::stderr);
-            registry.with(lines).try_init()
+            let layer = tracing_subscriber::fmt::layer().json().flatten_event(true).with_writer(io::stderr);
+            registry.with(layer).try_init()
         }
     };
-    installed.map_err(|_| InitError::Twice)?;
-    Ok(LogHandle { filter: handle, first })
+    installed.map_err(|_| InitError::AlreadyInstalled)?;
+    Ok(LogHandle { filter: handle, initial_filter })
 }
 
 /// Parses levels by target. Regular expressions are not supported, because their library would make up a tenth of the supervisor's binary.
@@ -104,15 +104,15 @@ const API_CRATES: [&str; 4] = ["backends", "business", "import", "manager"];
 /// Extends a filter for `wk_api` to the other crates of the api daemon.
 /// COMPAT: their modules used to be in `wk_api`, and filters may use the old paths.
 fn with_api_crates(filter: Targets) -> Targets {
-    let mut own: Vec<(String, LevelFilter)> = filter.iter().map(|(target, level)| (target.to_owned(), level)).collect();
+    let mut explicit: Vec<(String, LevelFilter)> = filter.iter().map(|(target, level)| (target.to_owned(), level)).collect();
     // If two entries have the same target, the last one wins. So put the more specific targets last.
-    own.sort_by_key(|(target, _)| target.len());
-    let added: Vec<_> = own.iter().flat_map(|(target, level)| in_api_crates(target).into_iter().map(|name| (name, *level))).collect();
-    filter.with_targets(added).with_targets(own)
+    explicit.sort_by_key(|(target, _)| target.len());
+    let added: Vec<_> = explicit.iter().flat_map(|(target, level)| map_api_target(target).into_iter().map(|name| (name, *level))).collect();
+    filter.with_targets(added).with_targets(explicit)
 }
 
 /// Maps an old target in `wk_api` to the current ones: `wk_api::backends::webhook` becomes `wk_backends::webhook`.
-fn in_api_crates(target: &str) -> Vec<String> {
+fn map_api_target(target: &str) -> Vec<String> {
     match target.strip_prefix("wk_api").map(|rest| rest.strip_prefix("::").unwrap_or(rest)) {
         None => Vec::new(),
         Some("") => API_CRATES.iter().map(|name| format!("wk_{name}")).collect(),
@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn filter_changes_while_running_and_keeps_the_old_one_on_errors() {
+    fn filter_reloads_and_survives_invalid_input() {
         let handle = init("info", Format::Text).unwrap();
         assert!(!tracing::enabled!(tracing::Level::DEBUG));
         handle.set_filter("debug").unwrap();
@@ -137,14 +137,14 @@ mod tests {
         assert!(tracing::enabled!(target: "wk_other::deep", tracing::Level::TRACE) && !tracing::enabled!(tracing::Level::INFO));
         handle.reset_filter();
         assert!(tracing::enabled!(tracing::Level::INFO) && !tracing::enabled!(target: "wk_other::deep", tracing::Level::TRACE));
-        assert!(matches!(init("info", Format::Json), Err(InitError::Twice)));
+        assert!(matches!(init("info", Format::Json), Err(InitError::AlreadyInstalled)));
     }
 
     #[test]
-    fn a_filter_for_the_api_is_about_all_its_crates() {
+    fn wk_api_filter_covers_all_api_crates() {
         let level = |filter: &str, target: &str| {
-            let found = parse(filter).unwrap();
-            [tracing::Level::DEBUG, tracing::Level::INFO, tracing::Level::WARN].map(|level| found.would_enable(target, &level))
+            let targets = parse(filter).unwrap();
+            [tracing::Level::DEBUG, tracing::Level::INFO, tracing::Level::WARN].map(|level| targets.would_enable(target, &level))
         };
         let debug = [true; 3];
         let info = [false, true, true];
@@ -153,20 +153,20 @@ mod tests {
             assert_eq!(level("warn,wk_api=info", target), info, "{target}");
         }
         assert_eq!(level("warn,wk_api=info", "wk_gateway"), warn);
-        let some = "warn,wk_api=info,wk_api::backends::hooks=debug,wk_api::node=debug,wk_import=warn";
-        for (target, wanted) in [
+        let mixed = "warn,wk_api=info,wk_api::backends::hooks=debug,wk_api::node=debug,wk_import=warn";
+        for (target, expected) in [
             ("wk_backends::hooks::breaker", debug),
             ("wk_backends::webhook", info),
             ("wk_business::node::owners", debug),
             ("wk_business::sending", info),
             ("wk_import::run", warn),
         ] {
-            assert_eq!(level(some, target), wanted, "{target}");
+            assert_eq!(level(mixed, target), expected, "{target}");
         }
     }
 
     #[test]
-    fn format_names() {
+    fn parses_format_names() {
         assert_eq!(Format::from_name(Some("JSON")), Format::Json);
         assert_eq!(Format::from_name(None), Format::Text);
     }

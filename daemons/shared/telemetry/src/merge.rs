@@ -6,8 +6,8 @@ use std::fmt::Write as _;
 /// Lines of one family.
 #[derive(Default)]
 struct Family<'a> {
-    help: Option<&'a str>,
-    kind: Option<&'a str>,
+    help_line: Option<&'a str>,
+    type_line: Option<&'a str>,
     samples: Vec<String>,
 }
 
@@ -21,20 +21,20 @@ pub fn merge<'a>(pages: impl Iterator<Item = (String, &'a str)>) -> String {
         for line in page.lines() {
             if let Some(rest) = line.strip_prefix("# HELP ") {
                 let name = rest.split(' ').next().unwrap_or_default();
-                families.entry(name).or_default().help.get_or_insert(line);
+                families.entry(name).or_default().help_line.get_or_insert(line);
             } else if let Some(rest) = line.strip_prefix("# TYPE ") {
                 current = rest.split(' ').next().unwrap_or_default();
-                families.entry(current).or_default().kind.get_or_insert(line);
+                families.entry(current).or_default().type_line.get_or_insert(line);
             } else if !line.is_empty() && !line.starts_with('#') {
                 let name = line.split(['{', ' ']).next().unwrap_or_default();
                 let family = if !current.is_empty() && name.starts_with(current) { current } else { name };
-                families.entry(family).or_default().samples.push(labelled(line, name, &labels));
+                families.entry(family).or_default().samples.push(add_labels(line, name, &labels));
             }
         }
     }
     let mut out = String::new();
     for family in families.values().filter(|family| !family.samples.is_empty()) {
-        for line in family.help.into_iter().chain(family.kind).chain(family.samples.iter().map(String::as_str)) {
+        for line in family.help_line.into_iter().chain(family.type_line).chain(family.samples.iter().map(String::as_str)) {
             // Writing to a string does not fail.
             writeln!(out, "{line}").unwrap_or_default();
         }
@@ -43,11 +43,11 @@ pub fn merge<'a>(pages: impl Iterator<Item = (String, &'a str)>) -> String {
 }
 
 /// Returns the sample line with `labels` inserted before its own labels.
-fn labelled(line: &str, name: &str, labels: &str) -> String {
+fn add_labels(line: &str, name: &str, labels: &str) -> String {
     let rest = line.get(name.len()..).unwrap_or_default();
     match rest.strip_prefix('{') {
-        Some(own) if own.starts_with('}') => format!("{name}{{{labels}{own}"),
-        Some(own) => format!("{name}{{{labels},{own}"),
+        Some(existing) if existing.starts_with('}') => format!("{name}{{{labels}{existing}"),
+        Some(existing) => format!("{name}{{{labels},{existing}"),
         None => format!("{name}{{{labels}}}{rest}"),
     }
 }

@@ -199,7 +199,7 @@ impl Metrics {
             tracing::error!(%err, "metrics page is incomplete");
         }
         let mut page = String::from_utf8_lossy(&page).into_owned();
-        process::append(&mut page);
+        process::append_metrics(&mut page);
         page
     }
 
@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn page_has_all_series_and_the_process() {
+    fn page_includes_all_series_and_process_metrics() {
         let metrics = Metrics::new();
         metrics.counter("wk_test_events_total", "Events.").inc_by(3);
         metrics.gauge("wk_test_depth", "Depth.").set(7);
@@ -222,8 +222,8 @@ mod tests {
         let drops = metrics.counter_vec("wk_test_drops_total", "Drops.", "reason", &["full", "late"]);
         drops.at(1).inc();
         metrics.gauge_vec("wk_test_conns", "Connections.", "kind", &["tcp", "ws"]).at(0).set(2);
-        let ends = metrics.counter_grid("wk_test_ends_total", "Ends.", ("daemon", &["a", "b"]), ("cause", &["x", "y", "z"]));
-        ends.at(1, 0).inc_by(4);
+        let exits = metrics.counter_grid("wk_test_ends_total", "Ends.", ("daemon", &["a", "b"]), ("cause", &["x", "y", "z"]));
+        exits.at(1, 0).inc_by(4);
         metrics.histogram_vec("wk_test_stop_seconds", "Time.", LATENCY_BUCKETS_S, ("daemon", &["a", "b"])).at(1).observe(0.1);
         let start = metrics.histogram_grid("wk_test_start_seconds", "Time.", &[1.0], ("daemon", &["a", "b"]), ("phase", &["x", "y"]));
         start.at(1, 1).observe(2.0);

@@ -1,7 +1,7 @@
 //! Traces each message through this process: its steps, with their times and results. Operators see the trace on the manager's page for the message.
 //!
-//! Each message has a record in a table of fixed size, and each step is a *note* in that record. The index is a hash of the message id, so a later
-//! message can overwrite the record. A note costs one read of the clock and one write to a cache line, without a lock or an allocation. Parts of the
+//! Each message has a record in a table of fixed size, and each step is an *event* in that record. The index is a hash of the message id, so a later
+//! message can overwrite the record. An event costs one read of the clock and one write to a cache line, without a lock or an allocation. Parts of the
 //! table that were never written use no memory. Records of refused and slow messages are copied to a second table, which keeps them for an hour.
 
 use std::collections::VecDeque;
@@ -12,19 +12,19 @@ use nix::time::{ClockId, clock_gettime};
 use wk_types::{MessageId, Reason};
 
 /// Maximum number of messages with a record.
-const RECORDS: usize = 4_096;
+const RECORDS_MAX: usize = 4_096;
 /// Maximum number of refused and slow messages that are kept.
-const KEPT: usize = 512;
-/// Maximum number of steps of a message in one process. A worker with all pools notes six.
-const STEPS: usize = 7;
+const RETAINED_MAX: usize = 512;
+/// Maximum number of steps of a message in one process. A worker with all pools records six.
+const STEPS_MAX: usize = 7;
 /// A message counts as slow when one of its steps happens more than this time after the first. Unit: µs.
 const SLOW_US: u64 = 100_000;
 /// Refused and slow messages are kept for this time. Unit: µs.
-const KEPT_US: u64 = 3_600_000_000;
+const RETENTION_US: u64 = 3_600_000_000;
 
 /// Sender and channel of a refused message, which are stored nowhere else.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Whose {
+pub struct RefusedMessage {
     /// Uid of the sender.
     pub uid: String,
     /// The channel, as the sender named it.
@@ -35,18 +35,18 @@ pub struct Whose {
     pub client_msg_no: String,
     /// Reason of the refusal: a [`Reason`].
     pub reason: u8,
-    /// Plugin that refused the message, or [`HOOK`]. Only the process that called the plugin or hook sets this field, and it leaves the others empty.
-    pub by: String,
+    /// Plugin that refused the message, or [`BEFORE_SEND_HOOK`]. Only the process that called the plugin or hook sets this field, and it leaves the others empty.
+    pub refused_by: String,
 }
 
-/// Value of [`Whose::by`] for the hook of a backend.
-pub const HOOK: &str = "hooks.beforeSend";
+/// Value of [`RefusedMessage::refused_by`] for the hook of a backend.
+pub const BEFORE_SEND_HOOK: &str = "hooks.beforeSend";
 
-/// Bit layout of a note, from high to low: time, step, number.
+/// Bit layout of an event, from high to low: time, step, value.
 const STEP_SHIFT: u32 = 12;
 const TIME_SHIFT: u32 = 16;
-/// Largest number that a note holds.
-const NUMBER_MAX: u64 = (1 << STEP_SHIFT) - 1;
+/// Largest value that an event holds.
+const VALUE_MAX: u64 = (1 << STEP_SHIFT) - 1;
 
 /// Step of a message. The numbers are those of `wk.lifecycle.v1.Step`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,22 +54,22 @@ const NUMBER_MAX: u64 = (1 << STEP_SHIFT) - 1;
 pub enum Step {
     /// A gateway accepted the message from a client, or an api from a backend.
     Accepted = 1,
-    /// A user worker accepted or refused it. Number: reason.
+    /// A user worker accepted or refused it. Value: reason.
     Checked = 2,
     /// A channel worker received it.
-    Taken = 3,
+    Dequeued = 3,
     /// A majority has written it to disk.
     Stored = 4,
-    /// The channel worker answered. Number: reason.
+    /// The channel worker responded. Value: reason.
     Decided = 5,
-    /// The sender got the answer. Number: reason.
-    Answered = 6,
-    /// It was sent to push workers. Number: receivers.
+    /// The sender got the response. Value: reason.
+    Responded = 6,
+    /// It was sent to push workers. Value: receivers.
     Distributed = 7,
-    /// A push worker sent it to clients. Number: connections.
+    /// A push worker sent it to clients. Value: connections.
     Sent = 8,
-    /// Clients confirmed it. Number: confirmations.
-    Received = 9,
+    /// Clients confirmed it. Value: confirmations.
+    Acknowledged = 9,
 }
 
 /// A step of a message in this process.
@@ -80,142 +80,142 @@ pub struct Entry {
     /// Time of the step, or of its last repetition: `CLOCK_MONOTONIC`, which all processes of a machine share. Unit: µs.
     pub at_us: u64,
     /// Result of the step, see [`Step`]; at most 4,095.
-    pub number: u16,
+    pub value: u16,
 }
 
-/// Id and notes of a message: one cache line.
+/// Id and events of a message: one cache line.
 #[repr(align(64))]
 struct Record {
     id: AtomicU64,
-    notes: [AtomicU64; STEPS],
+    events: [AtomicU64; STEPS_MAX],
 }
 
 impl Record {
     const fn new() -> Self {
-        Self { id: AtomicU64::new(0), notes: [const { AtomicU64::new(0) }; STEPS] }
+        Self { id: AtomicU64::new(0), events: [const { AtomicU64::new(0) }; STEPS_MAX] }
     }
 
-    /// Returns the notes if they belong to this message. The id is checked before and after, because another thread may overwrite the record
+    /// Returns the events if they belong to this message. The id is checked before and after, because another thread may overwrite the record
     /// meanwhile.
-    fn read(&self, id: u64) -> Option<[u64; STEPS]> {
-        let is_its = || self.id.load(Ordering::Acquire) == id;
-        let notes = is_its().then(|| self.notes.each_ref().map(|note| note.load(Ordering::Acquire)))?;
-        is_its().then_some(notes)
+    fn read(&self, id: u64) -> Option<[u64; STEPS_MAX]> {
+        let id_matches = || self.id.load(Ordering::Acquire) == id;
+        let events = id_matches().then(|| self.events.each_ref().map(|event| event.load(Ordering::Acquire)))?;
+        id_matches().then_some(events)
     }
 
-    fn write(&self, id: u64, notes: [u64; STEPS]) {
+    fn write(&self, id: u64, events: [u64; STEPS_MAX]) {
         self.id.store(0, Ordering::Release);
-        for (place, note) in self.notes.iter().zip(notes) {
-            place.store(note, Ordering::Release);
+        for (cell, event) in self.events.iter().zip(events) {
+            cell.store(event, Ordering::Release);
         }
         self.id.store(id, Ordering::Release);
     }
 }
 
-static ON: AtomicBool = AtomicBool::new(false);
-static LATEST: [Record; RECORDS] = [const { Record::new() }; RECORDS];
-static BAD: [Record; KEPT] = [const { Record::new() }; KEPT];
+static ENABLED: AtomicBool = AtomicBool::new(false);
+static RECENT: [Record; RECORDS_MAX] = [const { Record::new() }; RECORDS_MAX];
+static RETAINED: [Record; RETAINED_MAX] = [const { Record::new() }; RETAINED_MAX];
 
-/// Senders and channels of the last refused messages, at most [`KEPT`].
-static REFUSED: Mutex<VecDeque<(MessageId, Whose)>> = Mutex::new(VecDeque::new());
+/// Senders and channels of the last refused messages, at most [`RETAINED_MAX`].
+static REFUSED: Mutex<VecDeque<(MessageId, RefusedMessage)>> = Mutex::new(VecDeque::new());
 
 /// Switches the traces on or off.
-pub fn switch(on: bool) {
-    ON.store(on, Ordering::Relaxed);
+pub fn set_enabled(enabled: bool) {
+    ENABLED.store(enabled, Ordering::Relaxed);
 }
 
 /// True when traces are on.
-pub fn is_on() -> bool {
-    ON.load(Ordering::Relaxed)
+pub fn is_enabled() -> bool {
+    ENABLED.load(Ordering::Relaxed)
 }
 
 /// Records a step that normally happens once. If it is repeated, the last time is kept.
 #[inline]
-pub fn note(step: Step, id: MessageId) {
-    if is_on() {
+pub fn record(step: Step, id: MessageId) {
+    if is_enabled() {
         write(step, id, now_us(), |_| 0, false);
     }
 }
 
-/// Notes an answer with its reason.
+/// Records a response with its reason.
 #[inline]
-pub fn answer(step: Step, id: MessageId, reason: Reason) {
-    if is_on() {
+pub fn record_response(step: Step, id: MessageId, reason: Reason) {
+    if is_enabled() {
         write(step, id, now_us(), |_| reason.0.into(), !reason.is_success());
     }
 }
 
-/// Notes a part of a step that happens in several parts. The numbers are added.
+/// Records a part of a step that happens in several parts. The values are added.
 #[inline]
-pub fn add(step: Step, id: MessageId, number: u64) {
-    if is_on() {
-        write(step, id, now_us(), |before| before.saturating_add(number), false);
+pub fn record_partial(step: Step, id: MessageId, value: u64) {
+    if is_enabled() {
+        write(step, id, now_us(), |previous| previous.saturating_add(value), false);
     }
 }
 
 /// Records sender and channel of a refused message. Do not call it for accepted messages, because it allocates.
-pub fn refused(id: MessageId, whose: impl FnOnce() -> Option<Whose>) {
-    if let Some(whose) = is_on().then(whose).flatten() {
-        let mut refused = REFUSED.lock().unwrap_or_else(PoisonError::into_inner);
-        if refused.len() >= KEPT {
-            refused.pop_front();
+pub fn record_refusal(id: MessageId, message: impl FnOnce() -> Option<RefusedMessage>) {
+    if let Some(message) = is_enabled().then(message).flatten() {
+        let mut queue = REFUSED.lock().unwrap_or_else(PoisonError::into_inner);
+        if queue.len() >= RETAINED_MAX {
+            queue.pop_front();
         }
-        refused.push_back((id, whose));
+        queue.push_back((id, message));
     }
 }
 
 /// Returns sender and channel of a refused message, if they are still known. With id 0 it returns all, the oldest first.
 #[must_use]
-pub fn whose(id: MessageId) -> Vec<(MessageId, Whose)> {
-    let refused = REFUSED.lock().unwrap_or_else(PoisonError::into_inner);
-    refused.iter().filter(|(of, _)| id == 0 || *of == id).cloned().collect()
+pub fn refused_messages(id: MessageId) -> Vec<(MessageId, RefusedMessage)> {
+    let queue = REFUSED.lock().unwrap_or_else(PoisonError::into_inner);
+    queue.iter().filter(|(message_id, _)| id == 0 || *message_id == id).cloned().collect()
 }
 
 /// Returns the known steps of a message.
-pub fn of(id: MessageId) -> Vec<Entry> {
+pub fn entries(id: MessageId) -> Vec<Entry> {
     let (id, now_us) = (id.cast_unsigned(), now_us());
     let read = |table: &[Record]| {
-        let notes = table.get(place(id, table.len())).filter(|_| id != 0)?.read(id)?;
-        let entries: Vec<Entry> = notes.into_iter().filter(|note| *note != 0).map(entry).collect();
-        entries.first().is_some_and(|first| now_us.saturating_sub(first.at_us) < KEPT_US).then_some(entries)
+        let events = table.get(table_index(id, table.len())).filter(|_| id != 0)?.read(id)?;
+        let steps: Vec<Entry> = events.into_iter().filter(|event| *event != 0).map(decode_entry).collect();
+        steps.first().is_some_and(|first_us| now_us.saturating_sub(first_us.at_us) < RETENTION_US).then_some(steps)
     };
-    // Use the table with more steps: the record in `LATEST` may have been overwritten and then begun again.
-    [read(&LATEST), read(&BAD)].into_iter().flatten().max_by_key(Vec::len).unwrap_or_default()
+    // Use the table with more steps: the record in `RECENT` may have been overwritten and then begun again.
+    [read(&RECENT), read(&RETAINED)].into_iter().flatten().max_by_key(Vec::len).unwrap_or_default()
 }
 
-fn entry(note: u64) -> Entry {
-    let number = u16::try_from(note & NUMBER_MAX).unwrap_or(u16::MAX);
-    Entry { step: u8::try_from(step_of(note)).unwrap_or(0), at_us: note >> TIME_SHIFT, number }
+fn decode_entry(event: u64) -> Entry {
+    let value = u16::try_from(event & VALUE_MAX).unwrap_or(u16::MAX);
+    Entry { step: u8::try_from(decode_step(event)).unwrap_or(0), at_us: event >> TIME_SHIFT, value }
 }
 
-fn step_of(note: u64) -> u64 {
-    note >> STEP_SHIFT & 0xf
+fn decode_step(event: u64) -> u64 {
+    event >> STEP_SHIFT & 0xf
 }
 
 /// Hashes an id to an index, so that consecutive ids are far apart.
-fn place(id: u64, places: usize) -> usize {
-    usize::try_from(id.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32).unwrap_or(0) % places
+fn table_index(id: u64, table_len: usize) -> usize {
+    usize::try_from(id.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32).unwrap_or(0) % table_len
 }
 
-fn write(step: Step, id: MessageId, now_us: u64, number: impl FnOnce(u64) -> u64, bad: bool) {
+fn write(step: Step, id: MessageId, now_us: u64, value: impl FnOnce(u64) -> u64, is_refused: bool) {
     let (id, step) = (id.cast_unsigned(), step as u64);
-    let Some(record) = LATEST.get(place(id, RECORDS)) else { return };
+    let Some(record) = RECENT.get(table_index(id, RECORDS_MAX)) else { return };
     if record.id.load(Ordering::Relaxed) != id {
-        record.write(id, [0; STEPS]);
+        record.write(id, [0; STEPS_MAX]);
     }
-    let own = record.notes.iter().find(|note| {
-        let note = note.load(Ordering::Relaxed);
-        note == 0 || step_of(note) == step
+    let step_cell = record.events.iter().find(|event| {
+        let event = event.load(Ordering::Relaxed);
+        event == 0 || decode_step(event) == step
     });
     // The message has more steps than expected. That is a bug, but no reason to fail.
-    let Some(own) = own else { return };
-    let before = own.load(Ordering::Relaxed) & NUMBER_MAX;
-    own.store(now_us << TIME_SHIFT | step << STEP_SHIFT | number(before).min(NUMBER_MAX), Ordering::Release);
-    let first = record.notes[0].load(Ordering::Relaxed) >> TIME_SHIFT;
-    if (bad || now_us.saturating_sub(first) > SLOW_US)
-        && let Some(kept) = BAD.get(place(id, KEPT))
+    let Some(step_cell) = step_cell else { return };
+    let previous = step_cell.load(Ordering::Relaxed) & VALUE_MAX;
+    step_cell.store(now_us << TIME_SHIFT | step << STEP_SHIFT | value(previous).min(VALUE_MAX), Ordering::Release);
+    let first_us = record.events[0].load(Ordering::Relaxed) >> TIME_SHIFT;
+    if (is_refused || now_us.saturating_sub(first_us) > SLOW_US)
+        && let Some(retained) = RETAINED.get(table_index(id, RETAINED_MAX))
     {
-        kept.write(id, record.notes.each_ref().map(|note| note.load(Ordering::Relaxed)));
+        retained.write(id, record.events.each_ref().map(|event| event.load(Ordering::Relaxed)));
     }
 }
 
@@ -229,58 +229,59 @@ mod tests {
     use super::*;
 
     fn steps(id: MessageId) -> Vec<(u8, u16)> {
-        of(id).into_iter().map(|entry| (entry.step, entry.number)).collect()
+        entries(id).into_iter().map(|entry| (entry.step, entry.value)).collect()
     }
 
     #[test]
-    fn notes_are_taken_while_it_is_on() {
-        note(Step::Taken, 1);
-        assert!(of(1).is_empty() && of(0).is_empty());
-        switch(true);
-        note(Step::Taken, 1);
-        answer(Step::Decided, 1, Reason::SUCCESS);
-        add(Step::Distributed, 1, 1000);
-        add(Step::Distributed, 1, 30);
+    fn records_steps_only_while_enabled() {
+        record(Step::Dequeued, 1);
+        assert!(entries(1).is_empty() && entries(0).is_empty());
+        set_enabled(true);
+        record(Step::Dequeued, 1);
+        record_response(Step::Decided, 1, Reason::SUCCESS);
+        record_partial(Step::Distributed, 1, 1000);
+        record_partial(Step::Distributed, 1, 30);
         assert_eq!(steps(1), [(3, 0), (5, 1), (7, 1030)]);
-        assert!(of(1).is_sorted_by_key(|entry| entry.at_us));
-        add(Step::Distributed, 1, 9000);
+        assert!(entries(1).is_sorted_by_key(|entry| entry.at_us));
+        record_partial(Step::Distributed, 1, 9000);
         assert_eq!(steps(1)[2], (7, 4095), "more is not told apart");
 
         // Another message overwrites the record.
-        let other = (2..).find(|id| place(*id, RECORDS) == place(1, RECORDS)).unwrap().cast_signed();
-        note(Step::Taken, other);
+        let other = (2..).find(|id| table_index(*id, RECORDS_MAX) == table_index(1, RECORDS_MAX)).unwrap().cast_signed();
+        record(Step::Dequeued, other);
         assert!(steps(1).is_empty());
         assert_eq!(steps(other), [(3, 0)]);
 
-        let ann = |id: MessageId| Whose { uid: format!("ann{id}"), ..Whose::default() };
-        (1..).take(KEPT + 1).for_each(|id| refused(id, || Some(ann(id))));
-        assert_eq!((whose(1), whose(2)), (vec![], vec![(2, ann(2))]), "the last ones are kept");
-        assert_eq!((whose(0).len(), &whose(0)[0]), (KEPT, &(2, ann(2))));
+        let ann = |id: MessageId| RefusedMessage { uid: format!("ann{id}"), ..RefusedMessage::default() };
+        (1..).take(RETAINED_MAX + 1).for_each(|id| record_refusal(id, || Some(ann(id))));
+        assert_eq!((refused_messages(1), refused_messages(2)), (vec![], vec![(2, ann(2))]), "the last ones are kept");
+        assert_eq!((refused_messages(0).len(), &refused_messages(0)[0]), (RETAINED_MAX, &(2, ann(2))));
     }
 
     #[test]
-    fn refused_and_slow_ones_stay_when_their_place_is_taken() {
-        let (now, once) = (now_us(), |_| 0);
+    fn refused_and_slow_traces_survive_overwrite() {
+        let (now, zero) = (now_us(), |_| 0);
         write(Step::Checked, 700_001, now, |_| 13, true);
-        write(Step::Taken, 800_001, now - 2 * SLOW_US, once, false);
+        write(Step::Dequeued, 800_001, now - 2 * SLOW_US, zero, false);
         write(Step::Decided, 800_001, now, |_| 1, false);
-        write(Step::Taken, 900_001, now, once, false);
+        write(Step::Dequeued, 900_001, now, zero, false);
         for id in [700_001, 800_001, 900_001] {
-            LATEST[place(id, RECORDS)].write(0, [0; STEPS]);
+            RECENT[table_index(id, RECORDS_MAX)].write(0, [0; STEPS_MAX]);
         }
         assert_eq!((steps(700_001), steps(800_001), steps(900_001)), (vec![(2, 13)], vec![(3, 0), (5, 1)], vec![]));
-        BAD[place(700_001, KEPT)].write(700_001, [now.saturating_sub(2 * KEPT_US) << TIME_SHIFT | 2 << STEP_SHIFT; STEPS]);
-        assert!(of(700_001).is_empty() || now < 2 * KEPT_US, "an hour is over");
+        RETAINED[table_index(700_001, RETAINED_MAX)]
+            .write(700_001, [now.saturating_sub(2 * RETENTION_US) << TIME_SHIFT | 2 << STEP_SHIFT; STEPS_MAX]);
+        assert!(entries(700_001).is_empty() || now < 2 * RETENTION_US, "an hour is over");
     }
     #[test]
     #[ignore = "measures; docs/performance.md §1 names the command"]
-    fn cost() {
-        const NOTES: i64 = 15_000_000;
-        for on in [false, true, false, true, false, true] {
-            switch(on);
-            let begin = std::time::Instant::now();
-            (0..NOTES).for_each(|n| note(Step::Taken, std::hint::black_box(n / 3)));
-            eprintln!("{}: {:.1} ns a note", if on { "on" } else { "off" }, begin.elapsed().as_secs_f64() * 1e9 / 15e6);
+    fn measure_record_cost() {
+        const EVENTS: i64 = 15_000_000;
+        for enabled in [false, true, false, true, false, true] {
+            set_enabled(enabled);
+            let started_at = std::time::Instant::now();
+            (0..EVENTS).for_each(|n| record(Step::Dequeued, std::hint::black_box(n / 3)));
+            eprintln!("{}: {:.1} ns a note", if enabled { "on" } else { "off" }, started_at.elapsed().as_secs_f64() * 1e9 / 15e6);
         }
     }
 }

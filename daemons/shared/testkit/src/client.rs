@@ -14,8 +14,8 @@ use wk_types::{ChannelType, DeviceFlag, Reason};
 use wk_wire::crypto::{KeyPair, Salt, SessionKeys, agree};
 use wk_wire::{Connack, Connect, Flags, Recvack, SendRef, ServerFrame, Setting, Version, decode_server, encode};
 
-use crate::PATIENCE;
-use crate::authority::connector;
+use crate::TEST_TIMEOUT;
+use crate::cert_authority::tls_connector;
 
 /// Data of a login.
 #[derive(Debug, Clone)]
@@ -96,15 +96,15 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send + fmt::Debug> Stream for T {}
 #[derive(Debug)]
 pub struct Client {
     stream: Box<dyn Stream>,
-    inbox: Vec<u8>,
+    recv_buf: Vec<u8>,
     version: Version,
     keys: Option<SessionKeys>,
     client_seq: u32,
-    waiting: VecDeque<Event>,
+    pending_events: VecDeque<Event>,
     /// Answer to the login.
     pub connack: Connack,
     /// Whether to send RECVACK for each RECV. Default: true.
-    pub acknowledge: bool,
+    pub auto_ack: bool,
     /// Setting byte of each SEND. Default: no bit is set.
     pub setting: Setting,
 }
@@ -127,26 +127,26 @@ impl Client {
     /// # Errors
     /// Socket errors, a closed connection.
     pub async fn try_connect(addr: SocketAddr, login: &Login) -> anyhow::Result<Self> {
-        let stream = tokio::time::timeout(PATIENCE, TcpStream::connect(addr)).await??;
+        let stream = tokio::time::timeout(TEST_TIMEOUT, TcpStream::connect(addr)).await??;
         stream.set_nodelay(true)?;
-        Self::over(Box::new(stream), login).await
+        Self::handshake(Box::new(stream), login).await
     }
 
-    /// Connects with TLS and logs in. `trusted`: certificate of the authority that the client trusts, PEM.
+    /// Connects with TLS and logs in. `ca_pem`: certificate of the authority that the client trusts, PEM.
     ///
     /// # Errors
     /// See [`Client::connect`]. Also fails if the server's certificate is from another authority.
-    pub async fn sealed(addr: SocketAddr, login: &Login, trusted: &str) -> anyhow::Result<Self> {
-        let stream = tokio::time::timeout(PATIENCE, TcpStream::connect(addr)).await??;
+    pub async fn connect_tls(addr: SocketAddr, login: &Login, ca_pem: &str) -> anyhow::Result<Self> {
+        let stream = tokio::time::timeout(TEST_TIMEOUT, TcpStream::connect(addr)).await??;
         stream.set_nodelay(true)?;
-        let stream = connector(trusted)?.connect(ServerName::from(addr.ip()), stream).await?;
-        let client = Self::over(Box::new(stream), login).await?;
+        let stream = tls_connector(ca_pem)?.connect(ServerName::from(addr.ip()), stream).await?;
+        let client = Self::handshake(Box::new(stream), login).await?;
         anyhow::ensure!(client.connack.reason.is_success(), "login of {} refused: {}", login.uid, client.connack.reason.name());
         Ok(client)
     }
 
-    async fn over(mut stream: Box<dyn Stream>, login: &Login) -> anyhow::Result<Self> {
-        let pair = KeyPair::generate()?;
+    async fn handshake(mut stream: Box<dyn Stream>, login: &Login) -> anyhow::Result<Self> {
+        let key_pair = KeyPair::generate()?;
         let connect = Connect {
             version: login.version,
             device_flag: DeviceFlag(login.device_flag),
@@ -154,7 +154,7 @@ impl Client {
             uid: login.uid.clone(),
             token: login.token.clone(),
             client_timestamp: 1_700_000_000_000,
-            client_key: pair.public_b64(),
+            client_key: key_pair.public_b64(),
         };
         let version = Version::negotiate(login.version);
         let mut out = Vec::new();
@@ -171,40 +171,40 @@ impl Client {
         };
         let mut client = Self {
             stream,
-            inbox: Vec::new(),
+            recv_buf: Vec::new(),
             version,
             keys: None,
             client_seq: 0,
-            waiting: VecDeque::new(),
+            pending_events: VecDeque::new(),
             connack,
-            acknowledge: true,
+            auto_ack: true,
             setting: Setting::NONE,
         };
         client.connack = client.read_connack().await?;
         if client.connack.reason.is_success() && !client.connack.server_key.is_empty() {
             let salt = Salt::parse(&client.connack.salt).context("salt is not 16 characters")?;
-            client.keys = Some(agree(&pair, &client.connack.server_key, salt)?);
+            client.keys = Some(agree(&key_pair, &client.connack.server_key, salt)?);
         }
         Ok(client)
     }
 
     async fn read_connack(&mut self) -> anyhow::Result<Connack> {
-        let wait = async {
+        let read = async {
             loop {
-                if let Some(frame) = wk_wire::Frame::next(&self.inbox, FRAME_BODY_BYTES_MAX)? {
-                    let used = frame.head.head_len + frame.head.body_len;
+                if let Some(frame) = wk_wire::Frame::next(&self.recv_buf, FRAME_BODY_BYTES_MAX)? {
+                    let frame_len = frame.head.head_len + frame.head.body_len;
                     let ServerFrame::Connack(connack) = decode_server(&frame.head, frame.body, self.version)? else {
                         bail!("the first frame is {:?}", frame.head.kind);
                     };
-                    self.inbox.drain(..used);
+                    self.recv_buf.drain(..frame_len);
                     return Ok(connack);
                 }
-                if self.stream.read_buf(&mut self.inbox).await? == 0 {
+                if self.stream.read_buf(&mut self.recv_buf).await? == 0 {
                     bail!("closed before CONNACK");
                 }
             }
         };
-        tokio::time::timeout(PATIENCE, wait).await.context("no CONNACK")?
+        tokio::time::timeout(TEST_TIMEOUT, read).await.context("no CONNACK")?
     }
 
     /// Sends a message and returns its `client_seq`.
@@ -243,12 +243,12 @@ impl Client {
         self.encode_send(Flags::RED_DOT, (channel_id, channel_type), client_msg_no, payload)
     }
 
-    fn encode_send(&self, flags: Flags, channel: (&str, u8), no: &str, payload: &[u8]) -> anyhow::Result<Vec<u8>> {
+    fn encode_send(&self, flags: Flags, channel: (&str, u8), client_msg_no: &str, payload: &[u8]) -> anyhow::Result<Vec<u8>> {
         let send = SendRef {
             flags,
             setting: self.setting,
             client_seq: self.client_seq,
-            client_msg_no: no,
+            client_msg_no,
             stream_no: "",
             channel_id: channel.0,
             channel_type: ChannelType(channel.1),
@@ -287,31 +287,31 @@ impl Client {
     /// Returns the next event, in order of arrival.
     ///
     /// # Errors
-    /// A frame cannot be decoded, or there was no event within [`PATIENCE`].
-    pub async fn next(&mut self) -> anyhow::Result<Event> {
-        match self.waiting.pop_front() {
+    /// A frame cannot be decoded, or there was no event within [`TEST_TIMEOUT`].
+    pub async fn next_event(&mut self) -> anyhow::Result<Event> {
+        match self.pending_events.pop_front() {
             Some(event) => Ok(event),
-            None => self.read_event(PATIENCE).await?.context("nothing came in time"),
+            None => self.read_event(TEST_TIMEOUT).await?.context("nothing came in time"),
         }
     }
 
-    /// Returns the next event, or `None` if there was none within `limit`.
+    /// Returns the next event, or `None` if there was none within `timeout`.
     ///
     /// # Errors
     /// A frame cannot be decoded.
-    pub async fn next_within(&mut self, limit: Duration) -> anyhow::Result<Option<Event>> {
-        match self.waiting.pop_front() {
+    pub async fn next_within(&mut self, timeout: Duration) -> anyhow::Result<Option<Event>> {
+        match self.pending_events.pop_front() {
             Some(event) => Ok(Some(event)),
-            None => self.read_event(limit).await,
+            None => self.read_event(timeout).await,
         }
     }
 
     /// Waits for the answer to a SEND. Other events are kept for later calls.
     ///
     /// # Errors
-    /// The connection ended, or there was no answer within [`PATIENCE`].
-    pub async fn ack(&mut self, client_seq: u32) -> anyhow::Result<Ack> {
-        self.find(|e| matches!(e, Event::Ack(ack) if ack.client_seq == client_seq)).await.map(|e| match e {
+    /// The connection ended, or there was no answer within [`TEST_TIMEOUT`].
+    pub async fn wait_ack(&mut self, client_seq: u32) -> anyhow::Result<Ack> {
+        self.wait_event(|e| matches!(e, Event::Ack(ack) if ack.client_seq == client_seq)).await.map(|e| match e {
             Event::Ack(ack) => ack,
             _ => unreachable!("the filter passes acks only"),
         })
@@ -320,9 +320,9 @@ impl Client {
     /// Waits for the next message. Other events are kept for later calls.
     ///
     /// # Errors
-    /// The connection ended, or there was no message within [`PATIENCE`].
-    pub async fn message(&mut self) -> anyhow::Result<Message> {
-        self.find(|e| matches!(e, Event::Message(_))).await.map(|e| match e {
+    /// The connection ended, or there was no message within [`TEST_TIMEOUT`].
+    pub async fn next_message(&mut self) -> anyhow::Result<Message> {
+        self.wait_event(|e| matches!(e, Event::Message(_))).await.map(|e| match e {
             Event::Message(message) => message,
             _ => unreachable!("the filter passes messages only"),
         })
@@ -331,40 +331,40 @@ impl Client {
     /// Waits until the server has closed the connection, and returns the events before that.
     ///
     /// # Errors
-    /// The connection is still open after [`PATIENCE`].
-    pub async fn closed(&mut self) -> anyhow::Result<Vec<Event>> {
-        let mut before = Vec::new();
+    /// The connection is still open after [`TEST_TIMEOUT`].
+    pub async fn wait_closed(&mut self) -> anyhow::Result<Vec<Event>> {
+        let mut events = Vec::new();
         loop {
-            match self.next().await? {
-                Event::Closed => return Ok(before),
-                event => before.push(event),
+            match self.next_event().await? {
+                Event::Closed => return Ok(events),
+                event => events.push(event),
             }
         }
     }
 
-    async fn find(&mut self, wanted: impl Fn(&Event) -> bool) -> anyhow::Result<Event> {
-        if let Some(at) = self.waiting.iter().position(&wanted) {
-            return self.waiting.remove(at).context("the position was just found");
+    async fn wait_event(&mut self, predicate: impl Fn(&Event) -> bool) -> anyhow::Result<Event> {
+        if let Some(index) = self.pending_events.iter().position(&predicate) {
+            return self.pending_events.remove(index).context("the position was just found");
         }
         loop {
-            let event = self.read_event(PATIENCE).await?.context("nothing came in time")?;
-            if wanted(&event) {
+            let event = self.read_event(TEST_TIMEOUT).await?.context("nothing came in time")?;
+            if predicate(&event) {
                 return Ok(event);
             }
             if event == Event::Closed {
                 bail!("the server closed the connection");
             }
-            self.waiting.push_back(event);
+            self.pending_events.push_back(event);
         }
     }
 
-    async fn read_event(&mut self, limit: Duration) -> anyhow::Result<Option<Event>> {
-        let deadline = tokio::time::Instant::now() + limit;
+    async fn read_event(&mut self, timeout: Duration) -> anyhow::Result<Option<Event>> {
+        let deadline = tokio::time::Instant::now() + timeout;
         loop {
             if let Some(event) = self.take_frame().await? {
                 return Ok(Some(event));
             }
-            match tokio::time::timeout_at(deadline, self.stream.read_buf(&mut self.inbox)).await {
+            match tokio::time::timeout_at(deadline, self.stream.read_buf(&mut self.recv_buf)).await {
                 Err(_) => return Ok(None),
                 Ok(Ok(0)) => return Ok(Some(Event::Closed)),
                 Ok(Ok(_)) => {}
@@ -375,9 +375,9 @@ impl Client {
     }
 
     async fn take_frame(&mut self) -> anyhow::Result<Option<Event>> {
-        let Some(frame) = wk_wire::Frame::next(&self.inbox, FRAME_BODY_BYTES_MAX * 2)? else { return Ok(None) };
-        let used = frame.head.head_len + frame.head.body_len;
-        let mut receipt = None;
+        let Some(frame) = wk_wire::Frame::next(&self.recv_buf, FRAME_BODY_BYTES_MAX * 2)? else { return Ok(None) };
+        let frame_len = frame.head.head_len + frame.head.body_len;
+        let mut recvack = None;
         let event = match decode_server(&frame.head, frame.body, self.version)? {
             ServerFrame::Sendack(ack) => {
                 Event::Ack(Ack { message_id: ack.message_id, message_seq: ack.message_seq, client_seq: ack.client_seq, reason: ack.reason })
@@ -388,7 +388,7 @@ impl Client {
                     Some(keys) => keys.open_recv(&recv, &mut payload)?,
                     None => payload.extend_from_slice(recv.payload),
                 }
-                receipt = Some(Recvack { flags: recv.flags, message_id: recv.message_id, message_seq: recv.message_seq });
+                recvack = Some(Recvack { flags: recv.flags, message_id: recv.message_id, message_seq: recv.message_seq });
                 Event::Message(Message {
                     message_id: recv.message_id,
                     message_seq: recv.message_seq,
@@ -401,13 +401,13 @@ impl Client {
                 })
             }
             ServerFrame::Pong => Event::Pong,
-            ServerFrame::Disconnect(d) => Event::Disconnect(d.reason.0, d.text),
+            ServerFrame::Disconnect(disconnect) => Event::Disconnect(disconnect.reason.0, disconnect.text),
             other => bail!("unexpected frame {other:?}"),
         };
-        self.inbox.drain(..used);
-        if let Some(receipt) = receipt.filter(|_| self.acknowledge) {
+        self.recv_buf.drain(..frame_len);
+        if let Some(recvack) = recvack.filter(|_| self.auto_ack) {
             let mut out = Vec::new();
-            encode::recvack(&mut out, &receipt, self.version);
+            encode::recvack(&mut out, &recvack, self.version);
             // If the server has closed the connection, the next read reports it after the events that came before.
             drop(self.write_raw(&out).await);
         }

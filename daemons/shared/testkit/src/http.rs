@@ -15,20 +15,20 @@ use serde_json::{Value, json};
 #[derive(Debug, Clone)]
 pub struct Api {
     /// `http://host:port` of each node.
-    bases: Arc<[String]>,
+    base_urls: Arc<[String]>,
     /// Counter that selects the current node. Clones share it.
-    asked: Arc<AtomicUsize>,
+    node_index: Arc<AtomicUsize>,
     http: reqwest::Client,
 }
 
 /// Largest answer that is read. Unit: bytes.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
-async fn text(mut answer: Response) -> anyhow::Result<String> {
+async fn read_body(mut response: Response) -> anyhow::Result<String> {
     let mut bytes = Vec::new();
-    while let Some(chunk) = answer.chunk().await? {
+    while let Some(chunk) = response.chunk().await? {
         bytes.extend_from_slice(&chunk);
-        anyhow::ensure!(bytes.len() <= ANSWER_BYTES_MAX, "answer is over {ANSWER_BYTES_MAX} bytes");
+        anyhow::ensure!(bytes.len() <= RESPONSE_BYTES_MAX, "answer is over {RESPONSE_BYTES_MAX} bytes");
     }
     Ok(String::from_utf8(bytes)?)
 }
@@ -38,61 +38,61 @@ impl Api {
     ///
     /// # Errors
     /// The HTTP client cannot be built.
-    pub fn new(base: impl Into<String>) -> anyhow::Result<Self> {
-        Self::any([base.into()], crate::PATIENCE)
+    pub fn new(base_url: impl Into<String>) -> anyhow::Result<Self> {
+        Self::with_failover([base_url.into()], crate::TEST_TIMEOUT)
     }
 
-    /// Creates a client for several nodes. `patience`: timeout of each request.
+    /// Creates a client for several nodes. `timeout`: timeout of each request.
     ///
     /// # Errors
     /// See [`Api::new`].
-    pub fn any(bases: impl IntoIterator<Item = String>, patience: Duration) -> anyhow::Result<Self> {
+    pub fn with_failover(base_urls: impl IntoIterator<Item = String>, timeout: Duration) -> anyhow::Result<Self> {
         // An error means that another test of this process has installed it.
         drop(rustls::crypto::ring::default_provider().install_default());
-        Ok(Self::over(bases.into_iter().collect(), reqwest::Client::builder().timeout(patience).build()?))
+        Ok(Self::from_parts(base_urls.into_iter().collect(), reqwest::Client::builder().timeout(timeout).build()?))
     }
 
-    fn over(bases: Arc<[String]>, http: reqwest::Client) -> Self {
-        Self { bases, asked: Arc::default(), http }
+    fn from_parts(base_urls: Arc<[String]>, http: reqwest::Client) -> Self {
+        Self { base_urls, node_index: Arc::default(), http }
     }
 
     /// Creates a client for `https://host:port` that trusts this authority (PEM).
     ///
     /// # Errors
     /// See [`Api::new`].
-    pub fn sealed(base: impl Into<String>, trusted: &str) -> anyhow::Result<Self> {
+    pub fn with_tls(base_url: impl Into<String>, ca_pem: &str) -> anyhow::Result<Self> {
         drop(rustls::crypto::ring::default_provider().install_default());
-        let trusted = reqwest::Certificate::from_pem(trusted.as_bytes())?;
-        let http = reqwest::Client::builder().timeout(crate::PATIENCE).tls_certs_only([trusted]).build()?;
-        Ok(Self::over([base.into()].into(), http))
+        let ca_pem = reqwest::Certificate::from_pem(ca_pem.as_bytes())?;
+        let http = reqwest::Client::builder().timeout(crate::TEST_TIMEOUT).tls_certs_only([ca_pem]).build()?;
+        Ok(Self::from_parts([base_url.into()].into(), http))
     }
 
     /// Creates a client for the `clients.addr` port at `http://host:port`. It authenticates with the token of this user.
     ///
     /// # Errors
     /// See [`Api::new`].
-    pub fn of_user(base: impl Into<String>, uid: &str, token: &str) -> anyhow::Result<Self> {
+    pub fn for_user(base_url: impl Into<String>, uid: &str, token: &str) -> anyhow::Result<Self> {
         drop(rustls::crypto::ring::default_provider().install_default());
-        let shown = format!("Basic {}", STANDARD.encode(format!("{uid}:{token}")));
-        let headers = [(AUTHORIZATION, shown.parse()?)].into_iter().collect();
-        let http = reqwest::Client::builder().timeout(crate::PATIENCE).default_headers(headers).build()?;
-        Ok(Self::over([base.into()].into(), http))
+        let authorization = format!("Basic {}", STANDARD.encode(format!("{uid}:{token}")));
+        let headers = [(AUTHORIZATION, authorization.parse()?)].into_iter().collect();
+        let http = reqwest::Client::builder().timeout(crate::TEST_TIMEOUT).default_headers(headers).build()?;
+        Ok(Self::from_parts([base_url.into()].into(), http))
     }
 
     /// Returns `http://host:port` of the current node.
-    pub fn address(&self) -> &str {
-        &self.bases[self.asked.load(Ordering::Relaxed) % self.bases.len()]
+    pub fn base_url(&self) -> &str {
+        &self.base_urls[self.node_index.load(Ordering::Relaxed) % self.base_urls.len()]
     }
 
     /// Sends a request. If the node does not answer or does not serve (503), the next request goes to another node.
-    async fn send(&self, path: &str, request: impl FnOnce(String) -> RequestBuilder) -> anyhow::Result<Response> {
-        let asked = self.asked.load(Ordering::Relaxed);
-        let answer = request(format!("{}{path}", self.bases[asked % self.bases.len()])).send().await;
-        if answer.as_ref().map_or(true, |answer| answer.status().as_u16() == 503) {
+    async fn send(&self, path: &str, build_request: impl FnOnce(String) -> RequestBuilder) -> anyhow::Result<Response> {
+        let node_index = self.node_index.load(Ordering::Relaxed);
+        let response = build_request(format!("{}{path}", self.base_urls[node_index % self.base_urls.len()])).send().await;
+        if response.as_ref().map_or(true, |response| response.status().as_u16() == 503) {
             // Switch to the next node, unless a concurrent request has already done so.
-            self.asked.compare_exchange(asked, asked + 1, Ordering::Relaxed, Ordering::Relaxed).ok();
+            self.node_index.compare_exchange(node_index, node_index + 1, Ordering::Relaxed, Ordering::Relaxed).ok();
         }
-        Ok(answer?)
+        Ok(response?)
     }
 
     /// Sends a POST with a JSON body. Returns the status and the JSON answer (`null` if the answer is not JSON).
@@ -100,9 +100,9 @@ impl Api {
     /// # Errors
     /// The request failed without an answer.
     pub async fn post(&self, path: &str, body: &Value) -> anyhow::Result<(u16, Value)> {
-        let answer = self.send(path, |url| self.http.post(url).json(body)).await.with_context(|| format!("POST {path}"))?;
-        let status = answer.status().as_u16();
-        Ok((status, serde_json::from_str(&text(answer).await?).unwrap_or(Value::Null)))
+        let response = self.send(path, |url| self.http.post(url).json(body)).await.with_context(|| format!("POST {path}"))?;
+        let status = response.status().as_u16();
+        Ok((status, serde_json::from_str(&read_body(response).await?).unwrap_or(Value::Null)))
     }
 
     /// Sends a GET. Returns the status and the text.
@@ -110,65 +110,70 @@ impl Api {
     /// # Errors
     /// The request failed without an answer.
     pub async fn get(&self, path: &str) -> anyhow::Result<(u16, String)> {
-        let answer = self.send(path, |url| self.http.get(url)).await.with_context(|| format!("GET {path}"))?;
-        let status = answer.status().as_u16();
-        Ok((status, text(answer).await?))
+        let response = self.send(path, |url| self.http.get(url)).await.with_context(|| format!("GET {path}"))?;
+        let status = response.status().as_u16();
+        Ok((status, read_body(response).await?))
     }
 
     /// Sends a POST that must be answered with 200.
     ///
     /// # Errors
     /// No answer, or another status. The error has the answer.
-    pub async fn must(&self, path: &str, body: &Value) -> anyhow::Result<Value> {
-        let (status, answer) = self.post(path, body).await?;
-        anyhow::ensure!(status == 200, "POST {path} {body} answered {status}: {answer}");
-        Ok(answer)
+    pub async fn post_ok(&self, path: &str, body: &Value) -> anyhow::Result<Value> {
+        let (status, response) = self.post(path, body).await?;
+        anyhow::ensure!(status == 200, "POST {path} {body} answered {status}: {response}");
+        Ok(response)
     }
 
     /// Sets a user's token, with device level slave.
     ///
     /// # Errors
-    /// See [`Api::must`].
-    pub async fn token(&self, uid: &str, token: &str, device_flag: u8) -> anyhow::Result<()> {
+    /// See [`Api::post_ok`].
+    pub async fn set_token(&self, uid: &str, token: &str, device_flag: u8) -> anyhow::Result<()> {
         let body = json!({"uid": uid, "token": token, "device_flag": device_flag, "device_level": 0});
-        self.must("/user/token", &body).await.map(drop)
+        self.post_ok("/user/token", &body).await.map(drop)
     }
 
     /// Creates a group with these members.
     ///
     /// # Errors
-    /// See [`Api::must`].
-    pub async fn group(&self, id: &str, members: &[&str]) -> anyhow::Result<()> {
+    /// See [`Api::post_ok`].
+    pub async fn create_group(&self, id: &str, members: &[&str]) -> anyhow::Result<()> {
         let body = json!({"channel_id": id, "channel_type": 2, "subscribers": members});
-        self.must("/channel", &body).await.map(drop)
+        self.post_ok("/channel", &body).await.map(drop)
     }
 
     /// Returns all messages of a channel as `login_uid` sees it, ascending.
     ///
     /// # Errors
-    /// See [`Api::must`].
+    /// See [`Api::post_ok`].
     pub async fn history(&self, login_uid: &str, channel_id: &str, channel_type: u8) -> anyhow::Result<Vec<Value>> {
         self.history_from(login_uid, (channel_id, channel_type), 1).await
     }
 
-    /// Like [`Api::history`], from the sequence `first` on.
+    /// Like [`Api::history`], from the sequence `first_seq` on.
     ///
     /// # Errors
-    /// See [`Api::must`].
-    pub async fn history_from(&self, login_uid: &str, (channel_id, channel_type): (&str, u8), first: u64) -> anyhow::Result<Vec<Value>> {
-        let mut all: Vec<Value> = Vec::new();
+    /// See [`Api::post_ok`].
+    pub async fn history_from(
+        &self,
+        login_uid: &str,
+        (channel_id, channel_type): (&str, u8),
+        first_seq: u64,
+    ) -> anyhow::Result<Vec<Value>> {
+        let mut messages: Vec<Value> = Vec::new();
         loop {
-            let start = all.last().map_or(first, |m| m["message_seq"].as_u64().unwrap_or(0) + 1);
+            let start = messages.last().map_or(first_seq, |m| m["message_seq"].as_u64().unwrap_or(0) + 1);
             let body = json!({
                 "login_uid": login_uid, "channel_id": channel_id, "channel_type": channel_type,
                 "start_message_seq": start, "end_message_seq": 0, "limit": 1000, "pull_mode": 1,
             });
-            let answer = self.must("/channel/messagesync", &body).await?;
-            let page = answer["messages"].as_array().cloned().unwrap_or_default();
-            let full = page.len() == 1000;
-            all.extend(page);
-            if !full {
-                return Ok(all);
+            let response = self.post_ok("/channel/messagesync", &body).await?;
+            let page = response["messages"].as_array().cloned().unwrap_or_default();
+            let is_full_page = page.len() == 1000;
+            messages.extend(page);
+            if !is_full_page {
+                return Ok(messages);
             }
         }
     }

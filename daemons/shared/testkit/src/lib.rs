@@ -4,44 +4,44 @@
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
-pub mod authority;
+pub mod cert_authority;
 pub mod client;
+pub mod crash_copy;
 pub mod debugger;
 pub mod disk;
 pub mod http;
-pub mod json;
-pub mod left;
+pub mod json_client;
 pub mod model;
 pub mod moderator;
-pub mod native;
 pub mod network;
 pub mod node;
 pub mod original;
 pub mod phone;
-pub mod place;
 pub mod plugin;
+pub mod reserved_port;
 pub mod sdk;
-pub mod sink;
+pub mod systemd;
+pub mod webhook_sink;
 
 use std::time::Duration;
 
 /// Deadline for a condition, long enough for the busiest machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Polls until there is an answer, for conditions without a notification.
+/// Polls until there is a result, for conditions without a notification.
 ///
 /// # Errors
-/// Errors of `ask`, or no answer within [`PATIENCE`].
-pub async fn until<T>(what: &str, mut ask: impl AsyncFnMut() -> anyhow::Result<Option<T>>) -> anyhow::Result<T> {
-    let answer = async {
+/// Errors of `poll`, or no result within [`TEST_TIMEOUT`].
+pub async fn wait_until<T>(description: &str, mut poll: impl AsyncFnMut() -> anyhow::Result<Option<T>>) -> anyhow::Result<T> {
+    let result = async {
         loop {
-            if let Some(answer) = ask().await? {
-                return Ok(answer);
+            if let Some(result) = poll().await? {
+                return Ok(result);
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, answer).await.map_err(|_| anyhow::anyhow!("{what}: not in time"))?
+    tokio::time::timeout(TEST_TIMEOUT, result).await.map_err(|_| anyhow::anyhow!("{description}: not in time"))?
 }
 
 /// Reports that a test cannot run on this machine. With `CI` in the environment this is a failure, because there all tests have to run.
@@ -50,6 +50,6 @@ pub async fn until<T>(what: &str, mut ask: impl AsyncFnMut() -> anyhow::Result<O
 /// With `CI` in the environment.
 #[expect(clippy::print_stderr, reason = "words of a test")]
 pub fn skip(reason: &str) {
-    assert!(wk_config::Env::process().get("CI").is_none(), "cannot be tested here: {reason}");
+    assert!(wk_config::Env::from_process().get("CI").is_none(), "cannot be tested here: {reason}");
     eprintln!("skipped: {reason}");
 }

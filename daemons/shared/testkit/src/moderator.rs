@@ -12,18 +12,18 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::{oneshot, watch};
 
-use crate::place::Place;
+use crate::reserved_port::ReservedPort;
 
 /// Refuses messages that begin with `bad`, and replaces `damn` with `****`.
 #[derive(Debug)]
 pub struct Moderator {
-    place: Place,
+    port: ReservedPort,
     /// Number of requests for each `client_msg_no`.
-    asked: Arc<Mutex<HashMap<String, u32>>>,
-    count: watch::Sender<usize>,
-    held: watch::Sender<bool>,
+    request_count: Arc<Mutex<HashMap<String, u32>>>,
+    message_count: watch::Sender<usize>,
+    is_hanging: watch::Sender<bool>,
     /// Thread with its own runtime, so that all sockets close when it ends.
-    life: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
+    server: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
 }
 
 impl Moderator {
@@ -32,9 +32,14 @@ impl Moderator {
     /// # Errors
     /// No socket can be opened.
     pub fn start() -> anyhow::Result<Self> {
-        let mut moderator =
-            Self { place: Place::new()?, asked: Arc::default(), count: watch::Sender::new(0), held: watch::Sender::new(false), life: None };
-        moderator.live()?;
+        let mut moderator = Self {
+            port: ReservedPort::new()?,
+            request_count: Arc::default(),
+            message_count: watch::Sender::new(0),
+            is_hanging: watch::Sender::new(false),
+            server: None,
+        };
+        moderator.listen()?;
         Ok(moderator)
     }
 
@@ -42,76 +47,76 @@ impl Moderator {
     ///
     /// # Errors
     /// Another process uses the address.
-    pub fn live(&mut self) -> anyhow::Result<()> {
+    pub fn listen(&mut self) -> anyhow::Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let asked = Arc::clone(&self.asked);
-        let count = self.count.clone();
-        let held = self.held.subscribe();
-        let answer = async move |body: String| {
+        let request_counts = Arc::clone(&self.request_count);
+        let message_count = self.message_count.clone();
+        let is_hanging = self.is_hanging.subscribe();
+        let handler = async move |body: String| {
             // An error means that the test is over.
-            drop(held.clone().wait_for(|held| !held).await);
+            drop(is_hanging.clone().wait_for(|is_hanging| !is_hanging).await);
             let messages: Vec<Value> = serde_json::from_str(&body).unwrap_or_default();
-            let judge = |message: &Value| {
-                *asked.lock().entry(message["client_msg_no"].as_str().unwrap_or_default().to_owned()).or_default() += 1;
+            let verdict = |message: &Value| {
+                *request_counts.lock().entry(message["client_msg_no"].as_str().unwrap_or_default().to_owned()).or_default() += 1;
                 let payload = STANDARD.decode(message["payload"].as_str().unwrap_or_default()).unwrap_or_default();
                 match &payload[..] {
                     b"damn" => json!({"allow": true, "payload": STANDARD.encode("****")}),
                     payload => json!({"allow": !payload.starts_with(b"bad")}),
                 }
             };
-            let answer = Value::from(messages.iter().map(judge).collect::<Vec<_>>()).to_string();
-            count.send_replace(asked.lock().len());
-            answer
+            let response = Value::from(messages.iter().map(verdict).collect::<Vec<_>>()).to_string();
+            message_count.send_replace(request_counts.lock().len());
+            response
         };
-        let listener = std::net::TcpListener::bind(self.place.addr())?;
+        let listener = std::net::TcpListener::bind(self.port.addr())?;
         listener.set_nonblocking(true)?;
-        let (stop, stopped) = oneshot::channel::<()>();
+        let (stop_tx, stop_rx) = oneshot::channel::<()>();
         let serve = async move {
             let listener = tokio::net::TcpListener::from_std(listener)?;
             // Both branches end the server.
             tokio::select! {
-                served = axum::serve(listener, Router::new().route("/ask", post(answer))) => served,
-                _ = stopped => Ok(()),
+                result = axum::serve(listener, Router::new().route("/ask", post(handler))) => result,
+                _ = stop_rx => Ok(()),
             }
         };
         let thread = std::thread::spawn(move || drop(runtime.block_on(serve)));
-        self.life = Some((stop, thread));
+        self.server = Some((stop_tx, thread));
         Ok(())
     }
 
     /// Stops, and breaks all connections.
-    pub fn die(&mut self) {
-        if let Some((stop, thread)) = self.life.take() {
-            drop(stop);
+    pub fn stop(&mut self) {
+        if let Some((stop_tx, thread)) = self.server.take() {
+            drop(stop_tx);
             drop(thread.join());
         }
     }
 
-    /// While `held` is true, requests are accepted but not answered.
-    pub fn hold(&self, held: bool) {
-        self.held.send_replace(held);
+    /// While `is_hanging` is true, requests are accepted but not answered.
+    pub fn set_hanging(&self, is_hanging: bool) {
+        self.is_hanging.send_replace(is_hanging);
     }
 
     /// Returns the value for `hooks.beforeSend.url`.
     pub fn url(&self) -> String {
-        format!("http://{}/ask", self.place)
+        format!("http://{}/ask", self.port)
     }
 
     /// Watches the number of distinct `client_msg_no` values in the requests.
     #[must_use]
-    pub fn count(&self) -> watch::Receiver<usize> {
-        self.count.subscribe()
+    pub fn message_count(&self) -> watch::Receiver<usize> {
+        self.message_count.subscribe()
     }
 
     /// Returns the number of requests for this `client_msg_no`.
     #[must_use]
-    pub fn asked(&self, number: &str) -> u32 {
-        self.asked.lock().get(number).copied().unwrap_or(0)
+    pub fn request_count(&self, client_msg_no: &str) -> u32 {
+        self.request_count.lock().get(client_msg_no).copied().unwrap_or(0)
     }
 }
 
 impl Drop for Moderator {
     fn drop(&mut self) {
-        self.die();
+        self.stop();
     }
 }

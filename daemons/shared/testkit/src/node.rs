@@ -13,7 +13,7 @@ use wk_config::Env;
 use wk_proto::supervisor::v1::supervisor_client::SupervisorClient;
 use wk_proto::supervisor::v1::{InstanceStatus, Snapshot, StatusRequest};
 
-use crate::PATIENCE;
+use crate::TEST_TIMEOUT;
 use crate::http::Api;
 use crate::network::Machine;
 
@@ -22,7 +22,10 @@ use crate::network::Machine;
 /// # Errors
 /// The variable is not set.
 pub fn bin_dir() -> anyhow::Result<PathBuf> {
-    Env::process().get("WK_BIN_DIR").map(PathBuf::from).context("WK_BIN_DIR is not set: run whole-system tests through `cargo xtask e2e`")
+    Env::from_process()
+        .get("WK_BIN_DIR")
+        .map(PathBuf::from)
+        .context("WK_BIN_DIR is not set: run whole-system tests through `cargo xtask e2e`")
 }
 
 /// Default id of a node.
@@ -32,7 +35,7 @@ const NODE_ID: u16 = 1001;
 #[derive(Debug, Clone, Default)]
 pub struct Options {
     /// YAML lines added to the configuration, unindented top-level keys.
-    pub extra: String,
+    pub extra_yaml: String,
 }
 
 /// A running node. Dropping it kills all its processes.
@@ -56,7 +59,7 @@ impl Node {
     /// The node does not become ready. The error has the supervisor's output.
     pub async fn start(options: &Options) -> anyhow::Result<Self> {
         let node = Self::spawn(options)?;
-        node.wait_overall("ready").await?;
+        node.wait_state("ready").await?;
         Ok(node)
     }
 
@@ -66,7 +69,7 @@ impl Node {
     /// See [`Node::start`].
     pub async fn start_with_env(options: &Options, env: &[(&str, &str)]) -> anyhow::Result<Self> {
         let node = Self::spawn_with_env(options, env)?;
-        node.wait_overall("ready").await?;
+        node.wait_state("ready").await?;
         Ok(node)
     }
 
@@ -82,15 +85,15 @@ impl Node {
     ///
     /// # Errors
     /// See [`Node::start`]. Also if the folder cannot be copied.
-    pub async fn start_on(data: &Path, options: &Options, env: &[(&str, &str)]) -> anyhow::Result<Self> {
+    pub async fn start_with_data(data: &Path, options: &Options, env: &[(&str, &str)]) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("wk").tempdir()?;
-        for file in walk(data) {
-            let to = dir.path().join("data").join(file.strip_prefix(data)?);
-            std::fs::create_dir_all(to.parent().context("a folder")?)?;
-            std::fs::copy(file, to)?;
+        for file in list_files(data) {
+            let destination = dir.path().join("data").join(file.strip_prefix(data)?);
+            std::fs::create_dir_all(destination.parent().context("a folder")?)?;
+            std::fs::copy(file, destination)?;
         }
         let node = Self::spawn_in(dir, None, options, env)?;
-        node.wait_overall("ready").await?;
+        node.wait_state("ready").await?;
         Ok(node)
     }
 
@@ -101,33 +104,33 @@ impl Node {
     pub async fn start_restored(backups: &[&Path], options: &Options) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("wk").tempdir()?;
         let config = dir.path().join("wukongim.yaml");
-        std::fs::write(&config, config_text(dir.path(), NODE_ID, None, &options.extra))?;
+        std::fs::write(&config, config_text(dir.path(), NODE_ID, None, &options.extra_yaml))?;
         let mut restore = Command::new(bin_dir()?.join("wkctl"));
-        let done = restore.arg("restore").args(backups).arg("--config").arg(&config).stdin(Stdio::null()).output().await?;
-        anyhow::ensure!(done.status.success(), "wkctl restore: {}\n{}", done.status, String::from_utf8_lossy(&done.stderr));
+        let output = restore.arg("restore").args(backups).arg("--config").arg(&config).stdin(Stdio::null()).output().await?;
+        anyhow::ensure!(output.status.success(), "wkctl restore: {}\n{}", output.status, String::from_utf8_lossy(&output.stderr));
         let node = Self::spawn_in(dir, None, options, &[])?;
-        node.wait_overall("ready").await?;
+        node.wait_state("ready").await?;
         Ok(node)
     }
 
     fn spawn_with_env(options: &Options, env: &[(&str, &str)]) -> anyhow::Result<Self> {
-        Self::spawn_in(Self::folder()?, None, options, env)
+        Self::spawn_in(Self::create_dir()?, None, options, env)
     }
 
     /// Creates an empty folder for a node.
     ///
     /// # Errors
     /// The folder cannot be created.
-    pub fn folder() -> anyhow::Result<tempfile::TempDir> {
-        Self::folder_in(&std::env::temp_dir())
+    pub fn create_dir() -> anyhow::Result<tempfile::TempDir> {
+        Self::create_dir_in(&std::env::temp_dir())
     }
 
-    /// Like [`Node::folder`], in `place`.
+    /// Like [`Node::create_dir`], in `parent`.
     ///
     /// # Errors
     /// The folder cannot be created.
-    pub fn folder_in(place: &Path) -> anyhow::Result<tempfile::TempDir> {
-        Ok(tempfile::Builder::new().prefix("wk").tempdir_in(place)?)
+    pub fn create_dir_in(parent: &Path) -> anyhow::Result<tempfile::TempDir> {
+        Ok(tempfile::Builder::new().prefix("wk").tempdir_in(parent)?)
     }
 
     /// Starts a node in this folder without waiting for it. With a `machine` it uses [`PORTS`].
@@ -135,12 +138,12 @@ impl Node {
     /// # Errors
     /// The supervisor cannot be spawned.
     pub fn spawn_in(dir: tempfile::TempDir, machine: Option<Machine>, options: &Options, env: &[(&str, &str)]) -> anyhow::Result<Self> {
-        std::fs::write(dir.path().join("wukongim.yaml"), config_text(dir.path(), NODE_ID, machine.as_ref(), &options.extra))?;
+        std::fs::write(dir.path().join("wukongim.yaml"), config_text(dir.path(), NODE_ID, machine.as_ref(), &options.extra_yaml))?;
         let supervisor = spawn_supervisor(dir.path(), machine.as_ref(), env.iter().copied())?;
-        let said = options.extra.lines().find_map(|line| line.trim().strip_prefix("nodeId: "));
-        let wanted = env.iter().find(|(name, _)| *name == "WK_CLUSTER_NODEID").map(|(_, value)| *value).or(said);
+        let id_from_config = options.extra_yaml.lines().find_map(|line| line.trim().strip_prefix("nodeId: "));
+        let configured_id = env.iter().find(|(name, _)| *name == "WK_CLUSTER_NODEID").map(|(_, value)| *value).or(id_from_config);
         let env = env.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        Ok(Self { dir, node_id: wanted.and_then(|id| id.parse().ok()).unwrap_or(NODE_ID), machine, env, supervisor })
+        Ok(Self { dir, node_id: configured_id.and_then(|id| id.parse().ok()).unwrap_or(NODE_ID), machine, env, supervisor })
     }
 
     /// Returns the folder of this node, with configuration, data, logs and runtime folder.
@@ -149,13 +152,13 @@ impl Node {
     }
 
     /// Returns the runtime folder of this node.
-    pub fn runtime(&self) -> PathBuf {
+    pub fn runtime_dir(&self) -> PathBuf {
         self.dir.path().join("r").join(self.node_id.to_string())
     }
 
     /// Returns the supervisor's output and the last lines of all logs, for messages of failing tests.
-    pub fn story(&self) -> String {
-        std::fs::read_to_string(self.dir.path().join("supervisor.out")).unwrap_or_default() + &story(self.dir.path())
+    pub fn log_tail(&self) -> String {
+        std::fs::read_to_string(self.dir.path().join("supervisor.out")).unwrap_or_default() + &log_tail(self.dir.path())
     }
 
     /// Returns the supervisor's snapshot.
@@ -163,23 +166,23 @@ impl Node {
     /// # Errors
     /// The supervisor cannot be reached.
     pub async fn status(&self) -> anyhow::Result<Snapshot> {
-        let channel = wk_rpc::dial(self.runtime().join("control.sock")).await?;
+        let channel = wk_rpc::dial(self.runtime_dir().join("control.sock")).await?;
         Ok(SupervisorClient::new(channel).status(StatusRequest::default()).await?.into_inner())
     }
 
-    /// Waits until the snapshot satisfies `ready`.
+    /// Waits until the snapshot satisfies `predicate`.
     ///
     /// # Errors
-    /// The condition is not met within [`PATIENCE`], or the supervisor has ended.
-    pub async fn wait_status(&self, what: &str, ready: impl Fn(&Snapshot) -> bool) -> anyhow::Result<Snapshot> {
+    /// The condition is not met within [`TEST_TIMEOUT`], or the supervisor has ended.
+    pub async fn wait_status(&self, description: &str, predicate: impl Fn(&Snapshot) -> bool) -> anyhow::Result<Snapshot> {
         let wait = async {
             loop {
-                if let Ok(channel) = wk_rpc::dial(self.runtime().join("control.sock")).await
+                if let Ok(channel) = wk_rpc::dial(self.runtime_dir().join("control.sock")).await
                     && let Ok(stream) = SupervisorClient::new(channel).watch_status(StatusRequest::default()).await
                 {
                     let mut stream = stream.into_inner();
                     while let Ok(Some(snapshot)) = stream.message().await {
-                        if ready(&snapshot) {
+                        if predicate(&snapshot) {
                             return snapshot;
                         }
                     }
@@ -188,14 +191,14 @@ impl Node {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, wait).await.map_err(|_| anyhow::anyhow!("node is not {what}:\n{}", self.story()))
+        tokio::time::timeout(TEST_TIMEOUT, wait).await.map_err(|_| anyhow::anyhow!("node is not {description}:\n{}", self.log_tail()))
     }
 
     /// Waits for an overall state, such as `ready` or `down`.
     ///
     /// # Errors
     /// See [`Node::wait_status`].
-    pub async fn wait_overall(&self, state: &str) -> anyhow::Result<Snapshot> {
+    pub async fn wait_state(&self, state: &str) -> anyhow::Result<Snapshot> {
         self.wait_status(state, |s| s.overall == state && (state != "ready" || s.admitted)).await
     }
 
@@ -259,7 +262,7 @@ impl Node {
     /// # Errors
     /// The instance does not run.
     pub async fn signal(&self, name: &str, signal: Signal) -> anyhow::Result<()> {
-        send(&self.instance(name).await?, signal)
+        signal_instance(&self.instance(name).await?, signal)
     }
 
     /// Kills an instance with SIGKILL, and waits until its next generation is ready.
@@ -268,10 +271,10 @@ impl Node {
     /// The instance does not run, or does not come back.
     pub async fn kill_and_wait(&self, name: &str) -> anyhow::Result<()> {
         let before = self.instance(name).await?;
-        send(&before, Signal::SIGKILL)?;
+        signal_instance(&before, Signal::SIGKILL)?;
         let ready = wk_proto::node::v1::State::Ready;
-        let next = |i: &InstanceStatus| i.name == name && i.generation > before.generation && i.state() == ready;
-        self.wait_status("back", |s| s.instances.iter().any(next)).await.map(drop)
+        let is_replaced = |i: &InstanceStatus| i.name == name && i.generation > before.generation && i.state() == ready;
+        self.wait_status("back", |s| s.instances.iter().any(is_replaced)).await.map(drop)
     }
 
     /// Kills every process of the node with SIGKILL, the supervisor first, like a power cut. Returns when all have ended.
@@ -280,9 +283,9 @@ impl Node {
     /// The processes cannot be found, or do not end.
     pub async fn kill_all(&mut self) -> anyhow::Result<()> {
         self.supervisor.kill().await?;
-        crate::until("the end of all processes", async || {
+        crate::wait_until("the end of all processes", async || {
             self.signal_all(Signal::SIGKILL)?;
-            Ok(self.leftovers()?.is_empty().then_some(()))
+            Ok(self.running_pids()?.is_empty().then_some(()))
         })
         .await
     }
@@ -293,7 +296,7 @@ impl Node {
     /// The processes cannot be found.
     pub fn signal_all(&self, signal: Signal) -> anyhow::Result<()> {
         let supervisor = self.supervisor.id();
-        for pid in supervisor.into_iter().chain(self.leftovers()?.into_iter().filter(|pid| Some(*pid) != supervisor)) {
+        for pid in supervisor.into_iter().chain(self.running_pids()?.into_iter().filter(|pid| Some(*pid) != supervisor)) {
             // The process may have ended by itself.
             kill(Pid::from_raw(i32::try_from(pid)?), signal).ok();
         }
@@ -313,8 +316,8 @@ impl Node {
     /// # Errors
     /// See [`Node::start`].
     pub async fn restart(&mut self) -> anyhow::Result<()> {
-        self.spawn_again()?;
-        self.wait_overall("ready").await.map(drop)
+        self.respawn()?;
+        self.wait_state("ready").await.map(drop)
     }
 
     /// Sets an environment variable for the next start.
@@ -326,7 +329,7 @@ impl Node {
     ///
     /// # Errors
     /// The supervisor cannot be spawned.
-    pub fn spawn_again(&mut self) -> anyhow::Result<()> {
+    pub fn respawn(&mut self) -> anyhow::Result<()> {
         let env = self.env.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         self.supervisor = spawn_supervisor(self.dir.path(), self.machine.as_ref(), env)?;
         Ok(())
@@ -337,19 +340,19 @@ impl Node {
     /// # Errors
     /// `wkctl` cannot be started, or hangs.
     pub async fn wkctl(&self, args: &[&str]) -> anyhow::Result<Output> {
-        let run = Command::new(bin_dir()?.join("wkctl")).arg("--runtime").arg(self.runtime()).args(args).stdin(Stdio::null()).output();
-        Ok(tokio::time::timeout(PATIENCE * 3, run).await.with_context(|| format!("wkctl {args:?} hangs"))??)
+        let run = Command::new(bin_dir()?.join("wkctl")).arg("--runtime").arg(self.runtime_dir()).args(args).stdin(Stdio::null()).output();
+        Ok(tokio::time::timeout(TEST_TIMEOUT * 3, run).await.with_context(|| format!("wkctl {args:?} hangs"))??)
     }
 
     /// Runs `wkctl`, which must succeed. Returns its standard output.
     ///
     /// # Errors
     /// `wkctl` has failed. The error has its exit code and output.
-    pub async fn must_wkctl(&self, args: &[&str]) -> anyhow::Result<String> {
+    pub async fn wkctl_ok(&self, args: &[&str]) -> anyhow::Result<String> {
         let output = self.wkctl(args).await?;
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         if !output.status.success() {
-            bail!("wkctl {args:?}: {}\n{stdout}{}\n{}", output.status, String::from_utf8_lossy(&output.stderr), self.story());
+            bail!("wkctl {args:?}: {}\n{stdout}{}\n{}", output.status, String::from_utf8_lossy(&output.stderr), self.log_tail());
         }
         Ok(stdout)
     }
@@ -359,7 +362,7 @@ impl Node {
     /// # Errors
     /// The supervisor does not end in time.
     pub async fn wait_exit(&mut self) -> anyhow::Result<Option<i32>> {
-        let status = tokio::time::timeout(PATIENCE * 3, self.supervisor.wait()).await.context("the supervisor does not end")??;
+        let status = tokio::time::timeout(TEST_TIMEOUT * 3, self.supervisor.wait()).await.context("the supervisor does not end")??;
         Ok(status.code())
     }
 
@@ -377,8 +380,8 @@ impl Node {
     ///
     /// # Errors
     /// `/proc` cannot be read.
-    pub fn leftovers(&self) -> anyhow::Result<Vec<u32>> {
-        with_marker(self.dir.path())
+    pub fn running_pids(&self) -> anyhow::Result<Vec<u32>> {
+        pids_using_dir(self.dir.path())
     }
 }
 
@@ -386,51 +389,51 @@ impl Drop for Node {
     fn drop(&mut self) {
         // Children run in their own sessions, so kill every process whose command line or environment contains the folder.
         drop(self.supervisor.start_kill());
-        for pid in self.leftovers().unwrap_or_default() {
+        for pid in self.running_pids().unwrap_or_default() {
             if let Ok(pid) = i32::try_from(pid) {
                 kill(Pid::from_raw(pid), Signal::SIGKILL).ok();
             }
         }
-        if Env::process().get("WK_KEEP").is_some() {
-            let kept = std::env::temp_dir().join(format!("wk-kept-{}-{}", std::process::id(), self.node_id));
-            drop(std::fs::rename(self.dir.path(), kept));
+        if Env::from_process().get("WK_KEEP").is_some() {
+            let keep_dir = std::env::temp_dir().join(format!("wk-kept-{}-{}", std::process::id(), self.node_id));
+            drop(std::fs::rename(self.dir.path(), keep_dir));
         }
     }
 }
 
-fn send(instance: &InstanceStatus, signal: Signal) -> anyhow::Result<()> {
+fn signal_instance(instance: &InstanceStatus, signal: Signal) -> anyhow::Result<()> {
     // A signal to process 0 would reach the test itself and everything that it has started.
     anyhow::ensure!(instance.pid != 0, "{} does not run", instance.name);
     kill(Pid::from_raw(i32::try_from(instance.pid)?), signal).with_context(|| format!("{signal} to {} ({})", instance.name, instance.pid))
 }
 
 /// Returns the last lines of all logs below a folder.
-pub(crate) fn story(dir: &Path) -> String {
-    let mut story = String::new();
-    for entry in walk(dir) {
+pub(crate) fn log_tail(dir: &Path) -> String {
+    let mut log_tail = String::new();
+    for entry in list_files(dir) {
         if entry.extension().is_some_and(|e| e == "log")
             && let Ok(text) = std::fs::read_to_string(&entry)
         {
             let lines: Vec<&str> = text.lines().collect();
             let tail = lines.iter().skip(lines.len().saturating_sub(15)).copied().collect::<Vec<_>>().join("\n");
-            story.push_str(&format!("\n--- {}\n{tail}", entry.display()));
+            log_tail.push_str(&format!("\n--- {}\n{tail}", entry.display()));
         }
     }
-    story
+    log_tail
 }
 
 /// Returns the other processes whose command line or environment names a folder.
-pub(crate) fn with_marker(dir: &Path) -> anyhow::Result<Vec<u32>> {
-    let mark = dir.as_os_str().as_encoded_bytes().to_vec();
-    let me = std::process::id();
+pub(crate) fn pids_using_dir(dir: &Path) -> anyhow::Result<Vec<u32>> {
+    let needle = dir.as_os_str().as_encoded_bytes().to_vec();
+    let own_pid = std::process::id();
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc")?.flatten() {
-        let Some(pid) = entry.file_name().to_str().and_then(|n| n.parse::<u32>().ok()).filter(|&p| p != me) else { continue };
+        let Some(pid) = entry.file_name().to_str().and_then(|n| n.parse::<u32>().ok()).filter(|&p| p != own_pid) else { continue };
         let text = [entry.path().join("cmdline"), entry.path().join("environ")]
             .iter()
             .flat_map(|p| std::fs::read(p).unwrap_or_default())
             .collect::<Vec<u8>>();
-        if text.windows(mark.len()).any(|w| w == mark) {
+        if text.windows(needle.len()).any(|w| w == needle) {
             found.push(pid);
         }
     }
@@ -448,7 +451,7 @@ fn spawn_supervisor<'a>(dir: &Path, machine: Option<&Machine>, env: impl IntoIte
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn().context("spawn wksupervisor")
 }
 
-fn config_text(dir: &Path, node_id: u16, machine: Option<&Machine>, extra: &str) -> String {
+fn config_text(dir: &Path, node_id: u16, machine: Option<&Machine>, extra_yaml: &str) -> String {
     let dir = dir.display();
     let (ip, [tcp, ws, http]) = machine.map_or((Ipv4Addr::LOCALHOST, [0; 3]), |machine| (machine.ip, PORTS));
     format!(
@@ -457,23 +460,23 @@ fn config_text(dir: &Path, node_id: u16, machine: Option<&Machine>, extra: &str)
          addr: tcp://{ip}:{tcp}\n\
          wsAddr: ws://{ip}:{ws}\n\
          httpAddr: {ip}:{http}\n\
-         {extra}\n",
-    ) + &section(extra, "manager", "  addr: 127.0.0.1:0\n")
-        + &section(extra, "supervisor", &format!("  runtimeDir: {dir}/r\n"))
-        + &section(extra, "cluster", &format!("  nodeId: {node_id}\n  addr: tcp://127.0.0.1:0\n"))
+         {extra_yaml}\n",
+    ) + &default_section(extra_yaml, "manager", "  addr: 127.0.0.1:0\n")
+        + &default_section(extra_yaml, "supervisor", &format!("  runtimeDir: {dir}/r\n"))
+        + &default_section(extra_yaml, "cluster", &format!("  nodeId: {node_id}\n  addr: tcp://127.0.0.1:0\n"))
 }
 
-/// Returns a section of the configuration, or nothing if `extra` already has it. In that case `extra` must contain the whole section.
-fn section(extra: &str, name: &str, lines: &str) -> String {
-    if extra.lines().any(|l| l.starts_with(&format!("{name}:"))) { String::new() } else { format!("{name}:\n{lines}") }
+/// Returns a section of the configuration, or nothing if `extra_yaml` already has it. In that case `extra_yaml` must contain the whole section.
+fn default_section(extra_yaml: &str, name: &str, lines: &str) -> String {
+    if extra_yaml.lines().any(|l| l.starts_with(&format!("{name}:"))) { String::new() } else { format!("{name}:\n{lines}") }
 }
 
-fn walk(dir: &Path) -> Vec<PathBuf> {
+fn list_files(dir: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path();
         if path.is_dir() {
-            files.extend(walk(&path));
+            files.extend(list_files(&path));
         } else {
             files.push(path);
         }

@@ -24,20 +24,20 @@ use wk_types::channel::person_peer;
 use wk_types::message_ids::first_id;
 
 /// Largest number of entries in one answer, small enough that each list needs several answers.
-const PAGE: usize = 10;
+const PAGE_SIZE: usize = 10;
 /// Number of slots. Each has its own metadata log.
-const SLOTS: u64 = 3;
+const SLOT_COUNT: u64 = 3;
 /// Id of the server's node.
-pub const NODE: u64 = 27;
+pub const NODE_ID: u64 = 27;
 
 type Params = Query<HashMap<String, String>>;
 
 /// A running server. It ends when it is dropped.
 #[derive(Debug)]
-pub struct Original {
+pub struct FakeOriginal {
     addr: SocketAddr,
     shared: Arc<Shared>,
-    life: Mutex<Option<Runtime>>,
+    runtime: Mutex<Option<Runtime>>,
 }
 
 #[derive(Debug, Default)]
@@ -49,84 +49,97 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct Faults {
-    requests: usize,
+    request_count: usize,
     /// Every n-th request fails. 0: none fails.
-    each: usize,
+    fail_every: usize,
     /// Number of requests by path.
-    counts: BTreeMap<String, usize>,
+    requests_by_path: BTreeMap<String, usize>,
 }
 
-impl Original {
+impl FakeOriginal {
     /// Starts the server on a free port of this machine. `token`: its `managerToken`, may be empty.
     ///
     /// # Errors
     /// No socket can be opened.
     pub async fn start(token: &str) -> anyhow::Result<Self> {
         let mut data: Value = serde_json::from_str(include_str!("original/data.json"))?;
-        let listed: Vec<Value> = data["lists"].as_object().into_iter().flatten().filter_map(|(path, uids)| made(path, uids)).collect();
-        data["entries"].as_array_mut().context("entries")?.extend(listed);
+        let list_entries: Vec<Value> =
+            data["lists"].as_object().into_iter().flatten().filter_map(|(path, uids)| list_creation_entry(path, uids)).collect();
+        data["entries"].as_array_mut().context("entries")?.extend(list_entries);
         let shared = Arc::new(Shared { data: Mutex::new(data), token: token.to_owned(), faults: Mutex::default() });
-        let (addr, life) = serve(([127, 0, 0, 1], 0).into(), &shared)?;
-        Ok(Self { addr, shared, life: Mutex::new(Some(life)) })
+        let (addr, runtime) = serve(([127, 0, 0, 1], 0).into(), &shared)?;
+        Ok(Self { addr, shared, runtime: Mutex::new(Some(runtime)) })
     }
 
     /// Stops the server with all its connections, and starts it again after a client has tried to connect.
     ///
     /// # Errors
     /// Another process has taken the port.
-    pub async fn die(&self) -> anyhow::Result<()> {
-        let life = self.life.lock().take();
-        let ended = tokio::task::spawn_blocking(|| life.into_iter().for_each(|life| life.shutdown_timeout(Duration::from_secs(5))));
-        ended.await?;
-        let dead = tokio::net::TcpListener::bind(self.addr).await?;
-        drop(dead.accept().await?);
-        drop(dead);
-        *self.life.lock() = Some(serve(self.addr, &self.shared)?.1);
+    pub async fn crash_and_restart(&self) -> anyhow::Result<()> {
+        let runtime = self.runtime.lock().take();
+        let shutdown =
+            tokio::task::spawn_blocking(|| runtime.into_iter().for_each(|runtime| runtime.shutdown_timeout(Duration::from_secs(5))));
+        shutdown.await?;
+        let listener = tokio::net::TcpListener::bind(self.addr).await?;
+        drop(listener.accept().await?);
+        drop(listener);
+        *self.runtime.lock() = Some(serve(self.addr, &self.shared)?.1);
         Ok(())
     }
 
     /// Returns `http://host:port`.
-    pub fn address(&self) -> String {
+    pub fn url(&self) -> String {
         format!("http://{}", self.addr)
     }
 
-    /// From now on, makes one in every `requests` requests fail. 0: none fails.
-    pub fn fail_each(&self, requests: usize) {
-        self.shared.faults.lock().each = requests;
+    /// From now on, makes one in every `interval` requests fail. 0: none fails.
+    pub fn fail_every(&self, interval: usize) {
+        self.shared.faults.lock().fail_every = interval;
     }
 
     /// Returns the number of requests to paths that contain this text.
     #[must_use]
-    pub fn requests(&self, path: &str) -> usize {
-        self.shared.faults.lock().counts.iter().filter(|(known, _)| known.contains(path)).map(|(_, count)| count).sum()
+    pub fn request_count(&self, path: &str) -> usize {
+        self.shared
+            .faults
+            .lock()
+            .requests_by_path
+            .iter()
+            .filter(|(request_path, _)| request_path.contains(path))
+            .map(|(_, count)| count)
+            .sum()
     }
 
-    /// Adds a message to a channel's log, creating the log if needed. The default is a plain text from `user01`; `more` overrides fields.
+    /// Adds a message to a channel's log, creating the log if needed. The default is a plain text from `user01`; `overrides` overrides fields.
     ///
     /// # Errors
     /// The data of the log has another form.
-    pub fn add(&self, channel: &str, kind: u8, more: &Value) -> anyhow::Result<u64> {
+    pub fn add_message(&self, channel: &str, channel_type: u8, overrides: &Value) -> anyhow::Result<u64> {
         let mut data = self.shared.data.lock();
-        let key = format!("{channel}/{kind}");
+        let key = format!("{channel}/{channel_type}");
         let logs = data["logs"].as_array_mut().context("logs")?;
-        let known = logs.iter().position(|log| log["channel_id"] == channel && log["channel_type"] == kind);
-        let seq = known.map_or(0, |place| logs[place]["last_message_seq"].as_u64().unwrap_or(0)) + 1;
-        match known {
-            Some(place) => logs[place]["last_message_seq"] = seq.into(),
+        let existing = logs.iter().position(|log| log["channel_id"] == channel && log["channel_type"] == channel_type);
+        let seq = existing.map_or(0, |index| logs[index]["last_message_seq"].as_u64().unwrap_or(0)) + 1;
+        match existing {
+            Some(index) => logs[index]["last_message_seq"] = seq.into(),
             None => {
                 let newest = logs.first().and_then(|log| log["created_at"].as_i64()).unwrap_or(1);
-                logs.insert(0, json!({"channel_id": channel, "channel_type": kind, "last_message_seq": seq, "created_at": newest + 1}));
+                logs.insert(
+                    0,
+                    json!({"channel_id": channel, "channel_type": channel_type, "last_message_seq": seq, "created_at": newest + 1}),
+                );
             }
         }
-        let apart = data["messages"].as_object().into_iter().flatten().filter_map(|(_, rows)| rows.as_array()).map(Vec::len).sum::<usize>();
-        let apart = i64::try_from(apart)? % (1 << 22);
-        let id = first_id(wk_rpc::clock::unix_ms(), NodeId(0), 0) + apart;
+        let id_offset =
+            data["messages"].as_object().into_iter().flatten().filter_map(|(_, rows)| rows.as_array()).map(Vec::len).sum::<usize>();
+        let id_offset = i64::try_from(id_offset)? % (1 << 22);
+        let id = first_id(wk_rpc::clock::unix_ms(), NodeId(0), 0) + id_offset;
         let rows = data["messages"].as_object_mut().context("messages")?.entry(key).or_insert_with(|| json!([]));
         let mut message = json!({
             "header": {"no_persist": 0, "red_dot": 1, "sync_once": 0}, "setting": 0, "message_id": id, "client_msg_no": format!("later-{channel}-{seq}"),
             "message_seq": seq, "from_uid": "user01", "expire": 0, "timestamp": 1_797_759_400 + seq, "payload": STANDARD.encode(format!("later {seq}")),
         });
-        for (name, value) in more.as_object().into_iter().flatten() {
+        for (name, value) in overrides.as_object().into_iter().flatten() {
             message[name] = value.clone();
         }
         rows.as_array_mut().context("rows")?.push(message);
@@ -137,15 +150,15 @@ impl Original {
     ///
     /// # Errors
     /// The data has no metadata logs.
-    pub fn log(&self, slot: u64, cmd: &str, data: &Value) -> anyhow::Result<()> {
+    pub fn add_log_entry(&self, slot: u64, cmd: &str, data: &Value) -> anyhow::Result<()> {
         let entry = json!({"slot": slot, "cmd": cmd, "data": data.to_string()});
         self.shared.data.lock()["entries"].as_array_mut().context("entries")?.push(entry);
         Ok(())
     }
 
     /// Changes the data directly. With `silent` in the data, the server does not report changes.
-    pub fn change(&self, change: impl FnOnce(&mut Value)) {
-        change(&mut self.shared.data.lock());
+    pub fn mutate(&self, mutate: impl FnOnce(&mut Value)) {
+        mutate(&mut self.shared.data.lock());
     }
 
     /// Returns the data, in the form of `original/data.json`.
@@ -156,21 +169,21 @@ impl Original {
 }
 
 /// Returns the log entry that created a list.
-fn made(path: &str, uids: &Value) -> Option<Value> {
+fn list_creation_entry(path: &str, uids: &Value) -> Option<Value> {
     let (channel, list) = path.rsplit_once('/')?;
-    let (id, kind) = channel.rsplit_once('/')?;
+    let (id, channel_type) = channel.rsplit_once('/')?;
     let cmd = match list {
         "subscribers" => "CMDAddSubscribers",
         "denylist" => "CMDAddDenylist",
         _ => "CMDAddAllowlist",
     };
-    let data = json!({"channelId": id, "channelType": kind.parse::<u8>().ok()?, "uids": uids});
+    let data = json!({"channelId": id, "channelType": channel_type.parse::<u8>().ok()?, "uids": uids});
     Some(json!({"cmd": cmd, "data": data.to_string()}))
 }
 
-impl Drop for Original {
+impl Drop for FakeOriginal {
     fn drop(&mut self) {
-        self.life.lock().take().into_iter().for_each(Runtime::shutdown_background);
+        self.runtime.lock().take().into_iter().for_each(Runtime::shutdown_background);
     }
 }
 
@@ -178,74 +191,75 @@ impl Drop for Original {
 #[expect(clippy::disallowed_methods, reason = "the thread of a test may be busy or blocked while the server answers")]
 fn serve(addr: SocketAddr, shared: &Arc<Shared>) -> anyhow::Result<(SocketAddr, Runtime)> {
     let routes = Router::new()
-        .route("/cluster/nodes", get(async || Json(json!({"total": 1, "data": [{"id": NODE, "is_leader": 1, "online": 1}]}))))
-        .route("/cluster/users", get(async |data, query| list(data, query, "users")))
-        .route("/cluster/devices", get(async |data, query| list(data, query, "devices")))
-        .route("/cluster/channels", get(async |data, query| list(data, query, "channels")))
-        .route("/cluster/nodes/{node}/channels", get(async |data, query| list(data, query, "logs")))
-        .route("/cluster/channels/{id}/{type}/{list}", get(members))
-        .route("/cluster/conversations", get(conversations))
-        .route("/cluster/messages", get(messages))
-        .route("/cluster/allslot", get(slots))
-        .route("/cluster/logs", get(entries))
+        .route("/cluster/nodes", get(async || Json(json!({"total": 1, "data": [{"id": NODE_ID, "is_leader": 1, "online": 1}]}))))
+        .route("/cluster/users", get(async |data, query| list_page(data, query, "users")))
+        .route("/cluster/devices", get(async |data, query| list_page(data, query, "devices")))
+        .route("/cluster/channels", get(async |data, query| list_page(data, query, "channels")))
+        .route("/cluster/nodes/{node}/channels", get(async |data, query| list_page(data, query, "logs")))
+        .route("/cluster/channels/{id}/{type}/{list}", get(get_members))
+        .route("/cluster/conversations", get(get_conversations))
+        .route("/cluster/messages", get(get_messages))
+        .route("/cluster/allslot", get(get_slots))
+        .route("/cluster/logs", get(get_log_entries))
         .route("/user/systemuids", get(async |State(shared): State<Arc<Shared>>| Json(shared.data.lock()["system_accounts"].clone())))
         .route("/plugins", get(async || Json(json!([{"no": "wk.plugin.ai", "version": "1.0"}]))))
         .route("/plugin/bind", get(async || Json(Value::Null)))
-        .route("/channel/messagesync", post(sync))
-        .route("/conversation/sync", post(unread))
-        .layer(from_fn_with_state(Arc::clone(shared), guard))
+        .route("/channel/messagesync", post(message_sync))
+        .route("/conversation/sync", post(conversation_sync))
+        .layer(from_fn_with_state(Arc::clone(shared), auth_and_faults))
         .with_state(Arc::clone(shared));
     let listener = std::net::TcpListener::bind(addr)?;
     listener.set_nonblocking(true)?;
     let addr = listener.local_addr()?;
-    let life = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    life.spawn(async move { axum::serve(tokio::net::TcpListener::from_std(listener)?, routes).await });
-    Ok((addr, life))
+    let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    runtime.spawn(async move { axum::serve(tokio::net::TcpListener::from_std(listener)?, routes).await });
+    Ok((addr, runtime))
 }
 
-async fn guard(State(shared): State<Arc<Shared>>, request: Request, next: Next) -> Response {
-    let given = request.headers().get("token").and_then(|token| token.to_str().ok()).unwrap_or_default();
-    if !shared.token.is_empty() && given != shared.token {
+async fn auth_and_faults(State(shared): State<Arc<Shared>>, request: Request, next: Next) -> Response {
+    let sent_token = request.headers().get("token").and_then(|token| token.to_str().ok()).unwrap_or_default();
+    if !shared.token.is_empty() && sent_token != shared.token {
         return StatusCode::UNAUTHORIZED.into_response();
     }
-    let fails = {
+    let should_fail = {
         let mut faults = shared.faults.lock();
-        faults.requests += 1;
-        *faults.counts.entry(request.uri().path().to_owned()).or_default() += 1;
-        faults.each > 0 && faults.requests.is_multiple_of(faults.each)
+        faults.request_count += 1;
+        *faults.requests_by_path.entry(request.uri().path().to_owned()).or_default() += 1;
+        faults.fail_every > 0 && faults.request_count.is_multiple_of(faults.fail_every)
     };
-    if fails { StatusCode::INTERNAL_SERVER_ERROR.into_response() } else { next.run(request).await }
+    if should_fail { StatusCode::INTERNAL_SERVER_ERROR.into_response() } else { next.run(request).await }
 }
 
-fn number(query: &HashMap<String, String>, name: &str) -> u64 {
+fn query_u64(query: &HashMap<String, String>, name: &str) -> u64 {
     query.get(name).and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
 /// Returns one page of a list, newest first. `offset_created_at` is the `created_at` of the last entry of the previous page.
-fn list(State(shared): State<Arc<Shared>>, Query(query): Params, name: &str) -> Json<Value> {
-    let (after, limit) = (number(&query, "offset_created_at"), usize::try_from(number(&query, "limit")).unwrap_or(PAGE).clamp(1, PAGE));
+fn list_page(State(shared): State<Arc<Shared>>, Query(query): Params, name: &str) -> Json<Value> {
+    let (after, limit) =
+        (query_u64(&query, "offset_created_at"), usize::try_from(query_u64(&query, "limit")).unwrap_or(PAGE_SIZE).clamp(1, PAGE_SIZE));
     let data = shared.data.lock();
     let rows: Vec<&Value> =
         data[name].as_array().into_iter().flatten().filter(|row| after == 0 || row["created_at"].as_u64() < Some(after)).collect();
     let (more, mut rows) = (u8::from(rows.len() > limit), rows.into_iter().take(limit).cloned().collect::<Vec<_>>());
     for row in rows.iter_mut().filter(|_| name == "channels") {
-        let members = format!("{}/{}/subscribers", row["channel_id"].as_str().unwrap_or_default(), row["channel_type"]);
-        row["subscriber_count"] = data["lists"][members].as_array().map_or(0, Vec::len).into();
+        let members_key = format!("{}/{}/subscribers", row["channel_id"].as_str().unwrap_or_default(), row["channel_type"]);
+        row["subscriber_count"] = data["lists"][members_key].as_array().map_or(0, Vec::len).into();
     }
     Json(json!({"total": 0, "more": more, "data": if rows.is_empty() { Value::Null } else { rows.into() }}))
 }
 
 /// Returns a member list. An id with a slash gets 404, because the original would treat it as another path.
-async fn members(State(shared): State<Arc<Shared>>, Path((id, kind, list)): Path<(String, String, String)>) -> Response {
+async fn get_members(State(shared): State<Arc<Shared>>, Path((id, channel_type, list)): Path<(String, String, String)>) -> Response {
     if id.contains('/') {
         return StatusCode::NOT_FOUND.into_response();
     }
-    let uids = shared.data.lock()["lists"][format!("{id}/{kind}/{list}")].clone();
+    let uids = shared.data.lock()["lists"][format!("{id}/{channel_type}/{list}")].clone();
     Json(if uids.is_null() { json!([]) } else { uids }).into_response()
 }
 
 /// Returns all conversations of a user, because the original ignores the limit.
-async fn conversations(State(shared): State<Arc<Shared>>, Query(query): Params) -> Json<Value> {
+async fn get_conversations(State(shared): State<Arc<Shared>>, Query(query): Params) -> Json<Value> {
     let uid = query.get("uid").map(|uid| uid.trim()).unwrap_or_default();
     let data = shared.data.lock();
     let rows = data["conversations"].as_array().into_iter().flatten().filter(|row| row["uid"] == uid).cloned().collect::<Vec<_>>();
@@ -253,62 +267,68 @@ async fn conversations(State(shared): State<Arc<Shared>>, Query(query): Params) 
 }
 
 /// Returns the entries of a slot, in their order. Entries without a slot are in slot 0.
-fn of_slot(data: &Value, slot: u64) -> impl Iterator<Item = &Value> {
+fn slot_entries(data: &Value, slot: u64) -> impl Iterator<Item = &Value> {
     let entries = data["entries"].as_array().into_iter().flatten();
     entries.filter(move |entry| entry["slot"].as_u64().unwrap_or(0) == slot)
 }
 
 /// Returns the slots. Every second answer omits slot 1.
-async fn slots(State(shared): State<Arc<Shared>>) -> Response {
+async fn get_slots(State(shared): State<Arc<Shared>>) -> Response {
     let mut data = shared.data.lock();
     if data["silent"] == true {
         return StatusCode::NOT_FOUND.into_response();
     }
-    let answers = data["slot_answers"].as_u64().unwrap_or(0) + 1;
-    data["slot_answers"] = answers.into();
-    let named = (0..SLOTS).filter(|slot| *slot != 1 || answers.is_multiple_of(2));
-    let slots: Vec<Value> = named.map(|slot| json!({"id": slot, "leader_id": NODE, "log_index": of_slot(&data, slot).count()})).collect();
+    let response_count = data["slot_answers"].as_u64().unwrap_or(0) + 1;
+    data["slot_answers"] = response_count.into();
+    let slot_ids = (0..SLOT_COUNT).filter(|slot| *slot != 1 || response_count.is_multiple_of(2));
+    let slots: Vec<Value> =
+        slot_ids.map(|slot| json!({"id": slot, "leader_id": NODE_ID, "log_index": slot_entries(&data, slot).count()})).collect();
     Json(json!({"total": slots.len(), "data": slots})).into_response()
 }
 
 /// Returns log entries, newest first: those after the index `pre`, or those before the index `next`. 0 means not given.
-async fn entries(State(shared): State<Arc<Shared>>, Query(query): Params) -> Json<Value> {
-    let pre = number(&query, "pre");
-    let next = number(&query, "next");
-    let limit = number(&query, "limit").clamp(1, PAGE as u64);
-    let wanted = match (pre, next) {
+async fn get_log_entries(State(shared): State<Arc<Shared>>, Query(query): Params) -> Json<Value> {
+    let pre = query_u64(&query, "pre");
+    let next = query_u64(&query, "next");
+    let limit = query_u64(&query, "limit").clamp(1, PAGE_SIZE as u64);
+    let index_range = match (pre, next) {
         (0, 0) => 0..u64::MAX,
         (_, 0) => pre + 1..pre + limit + 1,
         _ => next.saturating_sub(limit + 1)..next,
     };
     let data = shared.data.lock();
-    let numbered = (1_u64..).zip(of_slot(&data, number(&query, "slot")));
+    let numbered = (1_u64..).zip(slot_entries(&data, query_u64(&query, "slot")));
     let entry = |(index, entry): (u64, &Value)| json!({"index": index, "cmd": entry["cmd"], "data": entry["data"]});
-    let mut entries: Vec<Value> = numbered.filter(|(index, _)| wanted.contains(index)).map(entry).collect();
+    let mut entries: Vec<Value> = numbered.filter(|(index, _)| index_range.contains(index)).map(entry).collect();
     entries.reverse();
-    entries.truncate(usize::try_from(limit).unwrap_or(PAGE));
+    entries.truncate(usize::try_from(limit).unwrap_or(PAGE_SIZE));
     Json(json!({"logs": entries}))
 }
 
 /// Returns messages of all channels by id, or of one channel by sequence. This is the only route that returns the commands of a person channel.
 /// Messages have no flags, and their ids are strings.
-async fn messages(State(shared): State<Arc<Shared>>, Query(query): Params) -> Json<Value> {
-    let wanted = query.get("channel_id").map(|id| format!("{id}/{}", number(&query, "channel_type")));
-    let (name, offset) = if wanted.is_some() { ("message_seq", "offset_message_seq") } else { ("message_id", "offset_message_id") };
-    let (after, limit) = (number(&query, offset), usize::try_from(number(&query, "limit")).unwrap_or(PAGE).clamp(1, PAGE));
+async fn get_messages(State(shared): State<Arc<Shared>>, Query(query): Params) -> Json<Value> {
+    let channel_filter = query.get("channel_id").map(|id| format!("{id}/{}", query_u64(&query, "channel_type")));
+    let (sort_field, offset) =
+        if channel_filter.is_some() { ("message_seq", "offset_message_seq") } else { ("message_id", "offset_message_id") };
+    let (after, limit) = (query_u64(&query, offset), usize::try_from(query_u64(&query, "limit")).unwrap_or(PAGE_SIZE).clamp(1, PAGE_SIZE));
     let data = shared.data.lock();
-    let logs = data["messages"].as_object().into_iter().flatten().filter(|(log, _)| wanted.as_ref().is_none_or(|wanted| *log == wanted));
+    let logs = data["messages"]
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter(|(log, _)| channel_filter.as_ref().is_none_or(|channel_filter| *log == channel_filter));
     let row = |log: &str, row: &Value| {
-        let (id, kind) = log.rsplit_once('/')?;
+        let (id, channel_type) = log.rsplit_once('/')?;
         let mut row = row.clone();
-        (row["channel_id"], row["channel_type"]) = (id.into(), kind.parse::<u8>().ok()?.into());
+        (row["channel_id"], row["channel_type"]) = (id.into(), channel_type.parse::<u8>().ok()?.into());
         row["is_stream"] = u8::from(row["setting"] == 2).into();
-        row.as_object_mut()?.retain(|name, _| !matches!(name.as_str(), "header" | "setting" | "event_meta"));
+        row.as_object_mut()?.retain(|sort_field, _| !matches!(sort_field.as_str(), "header" | "setting" | "event_meta"));
         Some(row)
     };
     let rows = logs.flat_map(|(log, rows)| rows.as_array().into_iter().flatten().filter_map(|message| row(log, message)));
-    let mut rows: Vec<Value> = rows.filter(|row| row[name].as_u64() > Some(after)).collect();
-    rows.sort_unstable_by_key(|row| row[name].as_u64());
+    let mut rows: Vec<Value> = rows.filter(|row| row[sort_field].as_u64() > Some(after)).collect();
+    rows.sort_unstable_by_key(|row| row[sort_field].as_u64());
     rows.truncate(limit);
     rows.iter_mut().for_each(|row| row["message_id"] = row["message_id"].to_string().into());
     rows.reverse();
@@ -316,18 +336,18 @@ async fn messages(State(shared): State<Arc<Shared>>, Query(query): Params) -> Js
 }
 
 /// Returns the log of a channel. The id of a person channel consists of both uids, the one with the larger checksum first.
-fn log_of(data: &Value, login_uid: &str, channel_id: &str, kind: u64) -> Vec<Value> {
-    let id = if kind == 1 { wk_types::channel::person_channel_id(login_uid, channel_id) } else { channel_id.to_owned() };
-    data["messages"][format!("{id}/{kind}")].as_array().cloned().unwrap_or_default()
+fn channel_log(data: &Value, login_uid: &str, channel_id: &str, channel_type: u64) -> Vec<Value> {
+    let id = if channel_type == 1 { wk_types::channel::person_channel_id(login_uid, channel_id) } else { channel_id.to_owned() };
+    data["messages"][format!("{id}/{channel_type}")].as_array().cloned().unwrap_or_default()
 }
 
 /// Returns messages of a channel. Start 0 means the newest messages in both pull modes. The first message of each answer has no flags.
-async fn sync(State(shared): State<Arc<Shared>>, Json(body): Json<Value>) -> Json<Value> {
+async fn message_sync(State(shared): State<Arc<Shared>>, Json(body): Json<Value>) -> Json<Value> {
     let text = |name: &str| body[name].as_str().unwrap_or_default();
     let (start, limit) =
         (body["start_message_seq"].as_u64().unwrap_or(0), usize::try_from(body["limit"].as_u64().unwrap_or(0)).unwrap_or(0));
-    let limit = limit.min(PAGE);
-    let rows = log_of(&shared.data.lock(), text("login_uid"), text("channel_id"), body["channel_type"].as_u64().unwrap_or(0));
+    let limit = limit.min(PAGE_SIZE);
+    let rows = channel_log(&shared.data.lock(), text("login_uid"), text("channel_id"), body["channel_type"].as_u64().unwrap_or(0));
     let seq = |row: &Value| row["message_seq"].as_u64().unwrap_or(0);
     let mut rows: Vec<Value> = match (start, body["pull_mode"].as_u64()) {
         (0, _) => rows.iter().skip(rows.len().saturating_sub(limit)).cloned().collect(),
@@ -341,23 +361,23 @@ async fn sync(State(shared): State<Arc<Shared>>, Json(body): Json<Value>) -> Jso
 }
 
 /// Returns the conversations that have messages the user has not deleted. The user's own messages count as read.
-async fn unread(State(shared): State<Arc<Shared>>, Json(body): Json<Value>) -> Json<Value> {
+async fn conversation_sync(State(shared): State<Arc<Shared>>, Json(body): Json<Value>) -> Json<Value> {
     let (data, uid) = (shared.data.lock(), body["uid"].as_str().unwrap_or_default());
     let rows = data["conversations"].as_array().into_iter().flatten().filter(|row| row["uid"] == uid && row["type"] == 0);
     let row = |row: &Value| {
-        let (id, kind) = (row["channel_id"].as_str()?, row["channel_type"].as_u64()?);
-        let channel = person_peer(id, uid).filter(|_| kind == 1).unwrap_or(id);
-        let log = log_of(&data, uid, channel, kind);
+        let (id, channel_type) = (row["channel_id"].as_str()?, row["channel_type"].as_u64()?);
+        let channel = person_peer(id, uid).filter(|_| channel_type == 1).unwrap_or(id);
+        let log = channel_log(&data, uid, channel, channel_type);
         let seq = |message: &Value| message["message_seq"].as_u64().unwrap_or(0);
         let entries = data["entries"].as_array().into_iter().flatten();
         let contents = entries.filter_map(|entry| serde_json::from_str::<Value>(entry["data"].as_str()?).ok());
-        let of_row = contents.filter(|content| content["uid"] == uid && content["channelId"] == id);
-        let deleted = of_row.filter_map(|content| content["deletedAtMsgSeq"].as_u64()).max().unwrap_or(0);
-        let (last, own) = (seq(log.last()?), log.iter().filter(|message| message["from_uid"] == uid).map(seq).max().unwrap_or(0));
-        let read = row["readed_to_msg_seq"].as_u64()?.max(own);
-        (deleted < last).then(|| {
+        let row_entries = contents.filter(|content| content["uid"] == uid && content["channelId"] == id);
+        let deleted_seq = row_entries.filter_map(|content| content["deletedAtMsgSeq"].as_u64()).max().unwrap_or(0);
+        let (last, own_last_seq) = (seq(log.last()?), log.iter().filter(|message| message["from_uid"] == uid).map(seq).max().unwrap_or(0));
+        let read_seq = row["readed_to_msg_seq"].as_u64()?.max(own_last_seq);
+        (deleted_seq < last).then(|| {
             json!({
-                "channel_id": channel, "channel_type": kind, "unread": last.saturating_sub(read), "readed_to_msg_seq": read, "last_msg_seq": last
+                "channel_id": channel, "channel_type": channel_type, "unread": last.saturating_sub(read_seq), "readed_to_msg_seq": read_seq, "last_msg_seq": last
             })
         })
     };

@@ -15,13 +15,13 @@ use wk_proto::plugin::v1::host_client::HostClient;
 use wk_proto::plugin::v1::{ListRequest, Plugin as Row, Status};
 use wk_types::{Daemon, InstanceName};
 
-use crate::PATIENCE;
+use crate::TEST_TIMEOUT;
 use crate::node::Node;
 
 /// Process of a plugin. Dropping it kills the process.
 #[derive(Debug)]
 pub struct Plugin {
-    no: String,
+    plugin_no: String,
     child: Child,
 }
 
@@ -29,24 +29,24 @@ pub struct Plugin {
 ///
 /// # Errors
 /// The plugin host does not start.
-pub async fn host(node: &Node) -> anyhow::Result<HostClient<Channel>> {
+pub async fn connect_host(node: &Node) -> anyhow::Result<HostClient<Channel>> {
     let name = InstanceName { daemon: Daemon::PluginHost, slot: 0 };
-    let mut table = wk_rpc::table::watch(node.runtime().join("node.sock"), "test", 0);
-    let socket = table.wait_for(|table| table.instance(name).filter(|row| row.dialable()).map(|row| row.link_socket.clone()));
-    let socket = tokio::time::timeout(PATIENCE, socket).await.context("the plugin host has no socket")?;
+    let mut table = wk_rpc::table::watch(node.runtime_dir().join("node.sock"), "test", 0);
+    let socket = table.wait_for(|table| table.instance(name).filter(|row| row.is_dialable()).map(|row| row.link_socket.clone()));
+    let socket = tokio::time::timeout(TEST_TIMEOUT, socket).await.context("the plugin host has no socket")?;
     Ok(HostClient::new(wk_rpc::dial(socket).await?))
 }
 
-/// Waits until the host's row for a plugin satisfies `fits`, and returns it.
+/// Waits until the host's row for a plugin satisfies `predicate`, and returns it.
 ///
 /// # Errors
-/// The condition is not met within [`PATIENCE`].
-pub async fn wait(node: &Node, no: &str, fits: impl Fn(&Row) -> bool) -> anyhow::Result<Row> {
-    let seen = async {
+/// The condition is not met within [`TEST_TIMEOUT`].
+pub async fn wait_plugin(node: &Node, plugin_no: &str, predicate: impl Fn(&Row) -> bool) -> anyhow::Result<Row> {
+    let poll = async {
         loop {
-            if let Ok(mut host) = host(node).await
-                && let Ok(answer) = host.list(ListRequest { no: no.into() }).await
-                && let Some(row) = answer.into_inner().plugins.into_iter().find(&fits)
+            if let Ok(mut host) = connect_host(node).await
+                && let Ok(response) = host.list(ListRequest { no: plugin_no.into() }).await
+                && let Some(row) = response.into_inner().plugins.into_iter().find(&predicate)
             {
                 return row;
             }
@@ -54,7 +54,7 @@ pub async fn wait(node: &Node, no: &str, fits: impl Fn(&Row) -> bool) -> anyhow:
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, seen).await.map_err(|_| anyhow::anyhow!("{no} is not as it should be:\n{}", node.story()))
+    tokio::time::timeout(TEST_TIMEOUT, poll).await.map_err(|_| anyhow::anyhow!("{plugin_no} is not as it should be:\n{}", node.log_tail()))
 }
 
 impl Plugin {
@@ -63,9 +63,9 @@ impl Plugin {
     /// # Errors
     /// `WK_PLUGINS_DIR` is not set (run `scripts/plugins`), or the plugin does not register.
     pub async fn start(node: &Node, name: &str) -> anyhow::Result<Self> {
-        let dir = Env::process().get("WK_PLUGINS_DIR").map(PathBuf::from);
+        let dir = Env::from_process().get("WK_PLUGINS_DIR").map(PathBuf::from);
         let dir = dir.context("WK_PLUGINS_DIR is not set: eval \"$(scripts/plugins)\" first")?;
-        let socket = host(node).await?.list(ListRequest::default()).await?.into_inner().socket;
+        let socket = connect_host(node).await?.list(ListRequest::default()).await?.into_inner().socket;
         let child = Command::new(dir.join(name))
             .args(["--socket", &socket, "--sandbox"])
             .arg(node.dir().join("sandbox"))
@@ -77,14 +77,14 @@ impl Plugin {
             .kill_on_drop(true)
             .spawn()
             .with_context(|| format!("start the plugin {name}"))?;
-        let plugin = Self { no: format!("wk.plugin.{name}"), child };
-        wait(node, &plugin.no, |row| row.status() == Status::Running && Some(row.pid) == plugin.child.id()).await?;
+        let plugin = Self { plugin_no: format!("wk.plugin.{name}"), child };
+        wait_plugin(node, &plugin.plugin_no, |row| row.status() == Status::Running && Some(row.pid) == plugin.child.id()).await?;
         Ok(plugin)
     }
 
     /// Returns the id ("number") of the plugin.
-    pub fn no(&self) -> &str {
-        &self.no
+    pub fn plugin_no(&self) -> &str {
+        &self.plugin_no
     }
 
     /// Sends a signal to the process.
@@ -100,7 +100,7 @@ impl Plugin {
     ///
     /// # Errors
     /// The process has ended.
-    pub fn hang(&self) -> anyhow::Result<()> {
+    pub fn freeze(&self) -> anyhow::Result<()> {
         self.signal(Signal::SIGSTOP)?;
         let pid = self.child.id().context("the plugin has ended")?;
         let stopped_or_ended = WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
@@ -111,8 +111,8 @@ impl Plugin {
     /// Waits until the process ends, and returns its exit code.
     ///
     /// # Errors
-    /// The process does not end within [`PATIENCE`].
-    pub async fn end(&mut self) -> anyhow::Result<Option<i32>> {
-        Ok(tokio::time::timeout(PATIENCE, self.child.wait()).await.context("the plugin does not end")??.code())
+    /// The process does not end within [`TEST_TIMEOUT`].
+    pub async fn wait_exit(&mut self) -> anyhow::Result<Option<i32>> {
+        Ok(tokio::time::timeout(TEST_TIMEOUT, self.child.wait()).await.context("the plugin does not end")??.code())
     }
 }

@@ -13,8 +13,8 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use wk_config::Env;
 
-use crate::PATIENCE;
-use crate::sink::Taken;
+use crate::TEST_TIMEOUT;
+use crate::webhook_sink::RecordedRequest;
 
 /// A published SDK.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,30 +31,30 @@ pub enum Sdk {
 ///
 /// # Errors
 /// `WK_SDK_DIR` is not set (run `scripts/sdks`), or the library does not answer.
-pub async fn verify(secret: &str, request: &Taken) -> anyhow::Result<String> {
-    let dir = PathBuf::from(Env::process().get("WK_SDK_DIR").context("WK_SDK_DIR is not set: eval \"$(scripts/sdks)\" first")?);
+pub async fn verify_signature(secret: &str, request: &RecordedRequest) -> anyhow::Result<String> {
+    let dir = PathBuf::from(Env::from_process().get("WK_SDK_DIR").context("WK_SDK_DIR is not set: eval \"$(scripts/sdks)\" first")?);
     let text = |value: &HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
     let headers: BTreeMap<&str, String> = request.headers.iter().map(|(name, value)| (name.as_str(), text(value))).collect();
     let mut command = Command::new(dir.join("venv/bin/python"));
     command.arg(dir.join("verify.py")).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::inherit()).kill_on_drop(true);
     let mut child = command.spawn().context("start the library")?;
-    let question = json!({"secret": secret, "headers": headers, "body": request.body}).to_string();
-    child.stdin.take().context("stdin was piped")?.write_all(question.as_bytes()).await?;
-    let answer = tokio::time::timeout(PATIENCE, child.wait_with_output()).await??;
-    Ok(String::from_utf8_lossy(&answer.stdout).trim().to_owned())
+    let input = json!({"secret": secret, "headers": headers, "body": request.body}).to_string();
+    child.stdin.take().context("stdin was piped")?.write_all(input.as_bytes()).await?;
+    let output = tokio::time::timeout(TEST_TIMEOUT, child.wait_with_output()).await??;
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 /// A user with a driver process.
 #[derive(Debug)]
-pub struct User {
+pub struct SdkUser {
     name: String,
     _child: Child,
     stdin: ChildStdin,
-    lines: Lines<BufReader<ChildStdout>>,
-    seen: Vec<Value>,
+    stdout_lines: Lines<BufReader<ChildStdout>>,
+    pending_events: Vec<Value>,
 }
 
-impl User {
+impl SdkUser {
     /// Starts a driver. `name` is for messages of failing tests.
     ///
     /// # Errors
@@ -63,12 +63,12 @@ impl User {
         Self::start_with_env(sdk, name, &[]).await
     }
 
-    /// Like [`User::start`], with additional environment variables for the driver.
+    /// Like [`SdkUser::start`], with additional environment variables for the driver.
     ///
     /// # Errors
-    /// See [`User::start`].
+    /// See [`SdkUser::start`].
     pub async fn start_with_env(sdk: Sdk, name: &str, env: &[(&str, &Path)]) -> anyhow::Result<Self> {
-        let dir = PathBuf::from(Env::process().get("WK_SDK_DIR").context("WK_SDK_DIR is not set: eval \"$(scripts/sdks)\" first")?);
+        let dir = PathBuf::from(Env::from_process().get("WK_SDK_DIR").context("WK_SDK_DIR is not set: eval \"$(scripts/sdks)\" first")?);
         let mut command = match sdk {
             Sdk::Js | Sdk::JsNext => {
                 let mut command = Command::new(dir.join("node"));
@@ -93,8 +93,9 @@ impl User {
             .with_context(|| format!("start the driver of {name}"))?;
         let stdin = child.stdin.take().context("stdin was piped")?;
         let stdout = child.stdout.take().context("stdout was piped")?;
-        let mut user = Self { name: name.into(), _child: child, stdin, lines: BufReader::new(stdout).lines(), seen: Vec::new() };
-        user.wait("up", |_| true).await?;
+        let mut user =
+            Self { name: name.into(), _child: child, stdin, stdout_lines: BufReader::new(stdout).lines(), pending_events: Vec::new() };
+        user.wait_event("up", |_| true).await?;
         Ok(user)
     }
 
@@ -102,7 +103,7 @@ impl User {
     ///
     /// # Errors
     /// The driver has ended.
-    pub async fn tell(&mut self, command: Value) -> anyhow::Result<()> {
+    pub async fn send_command(&mut self, command: Value) -> anyhow::Result<()> {
         let line = format!("{command}\n");
         self.stdin.write_all(line.as_bytes()).await.with_context(|| format!("{}: driver is gone", self.name))
     }
@@ -112,8 +113,8 @@ impl User {
     /// # Errors
     /// There was no status in time.
     pub async fn login(&mut self, addr: &str, uid: &str, token: &str, device_flag: u8) -> anyhow::Result<Value> {
-        self.tell(json!({"cmd": "connect", "addr": addr, "uid": uid, "token": token, "device_flag": device_flag})).await?;
-        self.wait("status", |e| e["status"] == 1 || e["status"] == 3).await
+        self.send_command(json!({"cmd": "connect", "addr": addr, "uid": uid, "token": token, "device_flag": device_flag})).await?;
+        self.wait_event("status", |e| e["status"] == 1 || e["status"] == 3).await
     }
 
     /// Sends a text and waits for its SENDACK.
@@ -121,46 +122,46 @@ impl User {
     /// # Errors
     /// There was no answer in time.
     pub async fn send(&mut self, channel_id: &str, channel_type: u8, text: &str) -> anyhow::Result<Value> {
-        self.tell(json!({"cmd": "send", "channel_id": channel_id, "channel_type": channel_type, "text": text})).await?;
-        self.wait("sendack", |_| true).await
+        self.send_command(json!({"cmd": "send", "channel_id": channel_id, "channel_type": channel_type, "text": text})).await?;
+        self.wait_event("sendack", |_| true).await
     }
 
     /// Waits for a message with this text.
     ///
     /// # Errors
     /// The message does not arrive in time.
-    pub async fn message(&mut self, text: &str) -> anyhow::Result<Value> {
-        self.wait("message", |e| e["text"] == text).await
+    pub async fn wait_message(&mut self, text: &str) -> anyhow::Result<Value> {
+        self.wait_event("message", |e| e["text"] == text).await
     }
 
     /// Returns earlier events of a kind that no call has returned yet.
-    pub fn seen(&self, event: &str) -> Vec<&Value> {
-        self.seen.iter().filter(|e| e["event"] == event).collect()
+    pub fn pending_events(&self, event: &str) -> Vec<&Value> {
+        self.pending_events.iter().filter(|e| e["event"] == event).collect()
     }
 
     /// Waits for an event. Other events are kept for later calls.
     ///
     /// # Errors
-    /// There was no such event within [`PATIENCE`]. The error lists the other events.
-    pub async fn wait(&mut self, event: &str, fits: impl Fn(&Value) -> bool) -> anyhow::Result<Value> {
-        let wanted = |e: &Value| e["event"] == event && fits(e);
-        if let Some(at) = self.seen.iter().position(wanted) {
-            return Ok(self.seen.remove(at));
+    /// There was no such event within [`TEST_TIMEOUT`]. The error lists the other events.
+    pub async fn wait_event(&mut self, event: &str, predicate: impl Fn(&Value) -> bool) -> anyhow::Result<Value> {
+        let is_match = |e: &Value| e["event"] == event && predicate(e);
+        if let Some(index) = self.pending_events.iter().position(is_match) {
+            return Ok(self.pending_events.remove(index));
         }
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
         loop {
-            let line = tokio::time::timeout_at(deadline, self.lines.next_line())
+            let line = tokio::time::timeout_at(deadline, self.stdout_lines.next_line())
                 .await
-                .with_context(|| format!("{}: no {event} came, but {:?}", self.name, self.seen))??
-                .with_context(|| format!("{}: driver ended before {event}; it said {:?}", self.name, self.seen))?;
+                .with_context(|| format!("{}: no {event} came, but {:?}", self.name, self.pending_events))??
+                .with_context(|| format!("{}: driver ended before {event}; it said {:?}", self.name, self.pending_events))?;
             let value: Value = serde_json::from_str(&line).with_context(|| format!("{}: not JSON: {line}", self.name))?;
             if value["event"] == "failed" {
                 anyhow::bail!("{}: driver failed: {}", self.name, value["error"]);
             }
-            if wanted(&value) {
+            if is_match(&value) {
                 return Ok(value);
             }
-            self.seen.push(value);
+            self.pending_events.push(value);
         }
     }
 }

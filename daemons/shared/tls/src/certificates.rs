@@ -11,13 +11,13 @@ use rustls::sign::CertifiedKey;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use crate::pair::{Files, Notice, Pair, PairError};
+use crate::cert_pair::{CertError, CertFiles, CertPair, CertProblem};
 
 /// Interval at which the files are read.
-const READ_EVERY: Duration = Duration::from_secs(10);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// If a new problem is found, the files are read again after this delay before it is reported. A renewal writes one file after the other, so they may
 /// not match for a moment.
-const SETTLE: Duration = Duration::from_secs(1);
+const RECHECK_DELAY: Duration = Duration::from_secs(1);
 
 /// Certificate that is reloaded from its files. Cheap to clone; all clones share the certificate.
 #[derive(Debug, Clone)]
@@ -25,22 +25,22 @@ pub struct Certificates(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    files: Files,
-    used: ArcSwapOption<Pair>,
-    again: Notify,
+    files: CertFiles,
+    current: ArcSwapOption<CertPair>,
+    reload_now: Notify,
 }
 
 impl ResolvesServerCert for Inner {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.used.load().as_ref().map(|pair| pair.certified())
+        self.current.load().as_ref().map(|pair| pair.certified())
     }
 }
 
 impl Certificates {
-    /// Reads the files. If they are not usable, handshakes fail until the files are fixed. [`Certificates::follow`] reports the problem.
-    pub fn open(files: Files, now_s: u64) -> Self {
-        let this = Self(Arc::new(Inner { files, used: ArcSwapOption::empty(), again: Notify::new() }));
-        this.0.look(now_s);
+    /// Reads the files. If they are not usable, handshakes fail until the files are fixed. [`Certificates::watch`] reports the problem.
+    pub fn open(files: CertFiles, now_s: u64) -> Self {
+        let this = Self(Arc::new(Inner { files, current: ArcSwapOption::empty(), reload_now: Notify::new() }));
+        this.0.reload(now_s);
         this
     }
 
@@ -48,7 +48,7 @@ impl Certificates {
     ///
     /// # Panics
     /// Never: the provider has cipher suites for TLS 1.2 and 1.3.
-    pub fn server(&self, protocols: &[&str]) -> Arc<ServerConfig> {
+    pub fn server_config(&self, protocols: &[&str]) -> Arc<ServerConfig> {
         let builder = ServerConfig::builder_with_provider(Arc::new(default_provider())).with_safe_default_protocol_versions();
         let builder = builder.expect("the provider has cipher suites of TLS 1.2 and 1.3");
         let resolver: Arc<dyn ResolvesServerCert> = Arc::clone(&self.0) as _;
@@ -63,75 +63,81 @@ impl Certificates {
     }
 
     /// Reads the files now, without waiting for the interval.
-    pub fn read_again(&self) {
-        self.0.again.notify_one();
+    pub fn request_reload(&self) {
+        self.0.reload_now.notify_one();
     }
 
-    /// Reloads the files periodically, and never returns. When a problem appears or changes, it is logged and passed to `tell`. When it is gone,
-    /// `tell` gets `None`.
+    /// Reloads the files periodically, and never returns. When a problem appears or changes, it is logged and passed to `report`. When it is gone,
+    /// `report` gets `None`.
     ///
     /// # Cancel safety
     /// The current certificate stays in use.
-    pub async fn follow(&self, now_s: fn() -> u64, mut tell: impl FnMut(Option<&Notice>)) {
-        let mut told = None;
+    pub async fn watch(&self, now_s: fn() -> u64, mut report: impl FnMut(Option<&CertProblem>)) {
+        let mut reported = None;
         loop {
-            let mut notice = self.look(now_s).await;
-            if notice.is_some() && notice != told {
-                sleep(SETTLE).await;
-                notice = self.look(now_s).await;
+            let mut problem = self.reload(now_s).await;
+            if problem.is_some() && problem != reported {
+                sleep(RECHECK_DELAY).await;
+                problem = self.reload(now_s).await;
             }
-            if notice != told {
-                match &notice {
-                    Some(notice) if notice.serves => tracing::warn!(%notice, "certificate"),
-                    Some(notice) => tracing::error!(%notice, "certificate"),
+            if problem != reported {
+                match &problem {
+                    Some(problem) if problem.is_serving => tracing::warn!(%problem, "certificate"),
+                    Some(problem) => tracing::error!(%problem, "certificate"),
                     None => tracing::info!("the problem with the certificate is gone"),
                 }
-                tell(notice.as_ref());
-                told = notice;
+                report(problem.as_ref());
+                reported = problem;
             }
             // A timeout means that the interval is over.
-            drop(timeout(READ_EVERY, self.0.again.notified()).await);
+            drop(timeout(RELOAD_INTERVAL, self.0.reload_now.notified()).await);
         }
     }
 
     /// Reads the files on another thread, because the disk may be slow.
-    async fn look(&self, now_s: fn() -> u64) -> Option<Notice> {
+    async fn reload(&self, now_s: fn() -> u64) -> Option<CertProblem> {
         let inner = Arc::clone(&self.0);
-        tokio::task::spawn_blocking(move || inner.look(now_s())).await.unwrap_or_default()
+        tokio::task::spawn_blocking(move || inner.reload(now_s())).await.unwrap_or_default()
     }
 }
 
 impl Inner {
-    fn look(&self, now_s: u64) -> Option<Notice> {
-        let used = self.used.load_full();
-        let (next, notice) = choose(used.clone(), Pair::read(&self.files).map(Arc::new), now_s);
-        if let Some(next) = next.filter(|next| used.is_none_or(|used| !used.is(next))) {
-            tracing::info!(file = %self.files.certificate.display(), last_day = next.last_day(), "certificate in use");
-            self.used.store(Some(next));
+    fn reload(&self, now_s: u64) -> Option<CertProblem> {
+        let current = self.current.load_full();
+        let (next, problem) = choose(current.clone(), CertPair::read(&self.files).map(Arc::new), now_s);
+        if let Some(next) = next.filter(|next| current.is_none_or(|current| !current.is_same(next))) {
+            tracing::info!(file = %self.files.certificate.display(), last_day = next.expiry_date(), "certificate in use");
+            self.current.store(Some(next));
         }
-        notice
+        problem
     }
 }
 
 /// Returns the certificate to use, and the problem to report. The old certificate stays in use if the new one cannot be read, or if the old one is
 /// valid now and the new one is not.
-fn choose(used: Option<Arc<Pair>>, read: Result<Arc<Pair>, PairError>, now_s: u64) -> (Option<Arc<Pair>>, Option<Notice>) {
-    let refused = match read {
-        Ok(new) => match &used {
-            Some(old) if old.holds(now_s) && !new.holds(now_s) => new.notice(now_s),
+fn choose(
+    current: Option<Arc<CertPair>>,
+    loaded: Result<Arc<CertPair>, CertError>,
+    now_s: u64,
+) -> (Option<Arc<CertPair>>, Option<CertProblem>) {
+    let rejection = match loaded {
+        Ok(new) => match &current {
+            Some(old) if old.is_valid_at(now_s) && !new.is_valid_at(now_s) => new.problem(now_s),
             _ => {
-                let notice = new.notice(now_s);
-                return (Some(new), notice);
+                let problem = new.problem(now_s);
+                return (Some(new), problem);
             }
         },
         Err(err) => Some(err.into()),
     };
-    let still = used.as_ref().map(|old| (old.holds(now_s), format!("; still using the previous one, which ends on {}", old.last_day())));
-    let notice = refused.map(|refused| match still {
-        Some((serves, still)) => Notice { serves, next: refused.next + &still, ..refused },
-        None => refused,
+    let fallback = current
+        .as_ref()
+        .map(|old| (old.is_valid_at(now_s), format!("; still using the previous one, which ends on {}", old.expiry_date())));
+    let problem = rejection.map(|rejection| match fallback {
+        Some((is_serving, fallback)) => CertProblem { is_serving, advice: rejection.advice + &fallback, ..rejection },
+        None => rejection,
     });
-    (used, notice)
+    (current, problem)
 }
 
 #[cfg(test)]

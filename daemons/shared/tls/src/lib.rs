@@ -1,6 +1,6 @@
 //! TLS certificates of a node. This crate reads them from PEM files, checks them, and replaces them while connections stay open.
 //!
-//! Parts: [`pem`] (parses the text), [`pair`] (a certificate with its key, and its validity at a time), [`certificates`] (the pair in use, which is
+//! Parts: [`pem`] (parses the text), [`cert_pair`] (a certificate with its key, and its validity at a time), [`certificates`] (the pair in use, which is
 //! reloaded when its files change). The daemons that serve TLS and `wksupervisor check` use the same checks.
 //!
 //! Invariants
@@ -11,9 +11,9 @@
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
+pub mod cert_pair;
 pub mod certificates;
-pub mod pair;
 mod pem;
 
+pub use cert_pair::{CertError, CertFiles, CertPair, CertProblem, Validity};
 pub use certificates::Certificates;
-pub use pair::{Files, Notice, Pair, PairError, Standing};

@@ -1,6 +1,6 @@
 //! JSON Web Tokens (RFC 7515, 7519), signed with HMAC. They are implemented here with `ring`, which TLS needs anyway.
 //!
-//! [`sign`] and [`read`] work with any claims, and only with HS256. [`Keys`] checks the tokens with which users log in.
+//! [`sign`] and [`verify`] work with any claims, and only with HS256. [`UserTokenKeys`] checks the tokens with which users log in.
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
@@ -12,10 +12,10 @@ use ring::hmac::{self, Key};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-pub use users::{Keys, Login, Refusal};
+pub use users::{Login, Refusal, UserTokenKeys};
 
 #[derive(Deserialize)]
-struct Head {
+struct Header {
     alg: String,
 }
 
@@ -24,31 +24,31 @@ struct Head {
 pub enum TokenError {
     /// The token does not have three parts.
     #[error("token is malformed: token contains an invalid number of segments")]
-    Segments,
+    SegmentCount,
     /// Signed with another key, expired, or damaged.
     #[error("Invalid token")]
     Invalid,
 }
 
 /// A token that was split, but not verified.
-struct Parts<'a> {
+struct TokenParts<'a> {
     algorithm: String,
     /// The claims, still encoded.
     claims: &'a str,
-    signed: &'a str,
+    signing_input: &'a str,
     signature: Vec<u8>,
 }
 
-impl<'a> Parts<'a> {
-    fn of(token: &'a str) -> Result<Self, TokenError> {
-        let (signed, signature) = token.rsplit_once('.').ok_or(TokenError::Segments)?;
-        let (head, claims) = signed.split_once('.').filter(|(_, rest)| !rest.contains('.')).ok_or(TokenError::Segments)?;
+impl<'a> TokenParts<'a> {
+    fn parse(token: &'a str) -> Result<Self, TokenError> {
+        let (signing_input, signature) = token.rsplit_once('.').ok_or(TokenError::SegmentCount)?;
+        let (header, claims) = signing_input.split_once('.').filter(|(_, rest)| !rest.contains('.')).ok_or(TokenError::SegmentCount)?;
         let signature = BASE64.decode(signature).map_err(|_| TokenError::Invalid)?;
-        Ok(Self { algorithm: decode::<Head>(head).ok_or(TokenError::Invalid)?.alg, claims, signed, signature })
+        Ok(Self { algorithm: decode::<Header>(header).ok_or(TokenError::Invalid)?.alg, claims, signing_input, signature })
     }
 
     fn is_signed_with(&self, key: &Key) -> bool {
-        hmac::verify(key, self.signed.as_bytes(), &self.signature).is_ok()
+        hmac::verify(key, self.signing_input.as_bytes(), &self.signature).is_ok()
     }
 }
 
@@ -63,21 +63,21 @@ fn decode<T: DeserializeOwned>(text: &str) -> Option<T> {
 /// Creates a token with these claims.
 #[must_use]
 pub fn sign(key: &Key, claims: &impl Serialize) -> String {
-    let signed = format!("{}.{}", encode(&serde_json::json!({ "alg": "HS256", "typ": "JWT" })), encode(claims));
-    let signature = BASE64.encode(hmac::sign(key, signed.as_bytes()));
-    format!("{signed}.{signature}")
+    let signing_input = format!("{}.{}", encode(&serde_json::json!({ "alg": "HS256", "typ": "JWT" })), encode(claims));
+    let signature = BASE64.encode(hmac::sign(key, signing_input.as_bytes()));
+    format!("{signing_input}.{signature}")
 }
 
 /// Returns the claims of a token that was signed with this key. The caller checks the expiry time.
 ///
 /// # Errors
 /// The text is not a token, was signed with another key, or has claims that cannot be deserialized as `T`.
-pub fn read<T: DeserializeOwned>(key: &Key, token: &str) -> Result<T, TokenError> {
-    let parts = Parts::of(token)?;
-    if parts.algorithm != "HS256" || !parts.is_signed_with(key) {
+pub fn verify<T: DeserializeOwned>(key: &Key, token: &str) -> Result<T, TokenError> {
+    let token_parts = TokenParts::parse(token)?;
+    if token_parts.algorithm != "HS256" || !token_parts.is_signed_with(key) {
         return Err(TokenError::Invalid);
     }
-    decode(parts.claims).ok_or(TokenError::Invalid)
+    decode(token_parts.claims).ok_or(TokenError::Invalid)
 }
 
 #[cfg(test)]
@@ -87,19 +87,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_unchanged_token_of_ours_counts() {
+    fn rejects_tampered_and_foreign_tokens() {
         let (key, other) = (Key::new(hmac::HMAC_SHA256, b"one"), Key::new(hmac::HMAC_SHA256, b"two"));
         let claims = json!({"username": "ann"});
         let token = sign(&key, &claims);
-        assert_eq!(read::<Value>(&key, &token), Ok(claims));
-        assert_eq!(read::<Value>(&other, &token), Err(TokenError::Invalid));
+        assert_eq!(verify::<Value>(&key, &token), Ok(claims));
+        assert_eq!(verify::<Value>(&other, &token), Err(TokenError::Invalid));
         let parts: Vec<&str> = token.split('.').collect();
-        let more = encode(&json!({"username": "boss"}));
-        for bad in [format!("{}.{more}.{}", parts[0], parts[2]), format!("{}.{}.", encode(&json!({"alg": "none"})), parts[1])] {
-            assert_eq!(read::<Value>(&key, &bad), Err(TokenError::Invalid), "{bad}");
+        let forged_claims = encode(&json!({"username": "boss"}));
+        for bad in [format!("{}.{forged_claims}.{}", parts[0], parts[2]), format!("{}.{}.", encode(&json!({"alg": "none"})), parts[1])] {
+            assert_eq!(verify::<Value>(&key, &bad), Err(TokenError::Invalid), "{bad}");
         }
         for bad in ["", "x", "a.b", "a.b.c.d"] {
-            assert_eq!(read::<Value>(&key, bad), Err(TokenError::Segments), "{bad}");
+            assert_eq!(verify::<Value>(&key, bad), Err(TokenError::SegmentCount), "{bad}");
         }
     }
 }

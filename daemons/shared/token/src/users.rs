@@ -6,10 +6,10 @@ use std::time::Duration;
 use ring::hmac::{Algorithm, HMAC_SHA256, HMAC_SHA384, HMAC_SHA512, Key};
 use serde::Deserialize;
 use serde_json::Value;
-use wk_telemetry::RateLimited;
+use wk_telemetry::LogRateLimiter;
 use wk_types::{DeviceFlag, DeviceLevel, SYSTEM_UID};
 
-use crate::{Parts, decode};
+use crate::{TokenParts, decode};
 
 /// Maximum length of a token. It limits the CPU time that an unauthenticated client can make the node spend. Unit: bytes.
 const TOKEN_BYTES_MAX: usize = 4 << 10;
@@ -18,14 +18,14 @@ const NBF_TOLERANCE_MS: i64 = 60_000;
 /// Largest `iat` or `nbf` that is read as seconds, in the year 5138.
 const SECONDS_MAX: f64 = 1e11;
 /// Period of each warning in the log.
-const WARN_EVERY: Duration = Duration::from_secs(10);
+const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Values of `alg`, in the order of the keys of one secret.
 const ALGORITHMS: [(&str, Algorithm); 3] = [("HS256", HMAC_SHA256), ("HS384", HMAC_SHA384), ("HS512", HMAC_SHA512)];
 
 /// Keys of the backend. By default there are none, and no token is valid.
 #[derive(Debug, Clone, Default)]
-pub struct Keys(Vec<[Key; 3]>);
+pub struct UserTokenKeys(Vec<[Key; 3]>);
 
 /// Login for which a token is checked.
 #[derive(Debug, Clone, Copy)]
@@ -35,7 +35,7 @@ pub struct Login<'a> {
     /// Device class of the login.
     pub flag: DeviceFlag,
     /// Time of the last sign-out of this user and device class; 0: there was none. Unit: ms since 1970.
-    pub quit_ms: i64,
+    pub signed_out_ms: i64,
     /// Current time. Unit: ms since 1970.
     pub now_ms: i64,
 }
@@ -47,27 +47,27 @@ pub enum Refusal {
     #[error("the token is not a JSON Web Token of at most 4 KiB")]
     Malformed,
     #[error("alg is not HS256, HS384 or HS512")]
-    Algorithm,
+    UnsupportedAlgorithm,
     #[error("the signature does not match clients.secret: sign with the text of the secret, not decoded from base64 or hex")]
-    Signature,
+    BadSignature,
     #[error("sub is not the uid of this login")]
-    Subject,
+    SubjectMismatch,
     #[error("no token is valid for the system account")]
     SystemAccount,
     #[error("flag is missing or is not a number from 0 to 255")]
-    FlagType,
+    InvalidFlag,
     #[error("flag is not the deviceFlag of this login")]
-    Flag,
+    FlagMismatch,
     #[error("level is not a number from 0 to 255")]
-    LevelType,
+    InvalidLevel,
     #[error("exp is missing or is not a number")]
-    ExpiryType,
+    InvalidExpiry,
     #[error("the token has expired (exp)")]
     Expired,
     #[error("the token is not valid yet: nbf is more than 60 s ahead of the node's clock")]
     NotYetValid,
     #[error("iat is not a number")]
-    IssueType,
+    InvalidIssuedAt,
     #[error("the user was signed out or erased after the token was issued (iat), or the token has no iat")]
     SignedOut,
 }
@@ -76,8 +76,8 @@ impl Refusal {
     /// Writes the cause to the log. Each cause has its own rate limit, so that a frequent one does not hide the others.
     pub fn log(self, uid: &str) {
         const CAUSES: usize = Refusal::SignedOut as usize + 1;
-        static LIMITS: [RateLimited; CAUSES] = [const { RateLimited::every(WARN_EVERY) }; CAUSES];
-        if let Some(suppressed) = LIMITS[self as usize].pass() {
+        static LIMITS: [LogRateLimiter; CAUSES] = [const { LogRateLimiter::every(WARN_INTERVAL) }; CAUSES];
+        if let Some(suppressed) = LIMITS[self as usize].check() {
             tracing::warn!(uid, cause = %self, suppressed, "a signed token was refused");
         }
     }
@@ -97,7 +97,7 @@ struct Claims {
     level: Value,
 }
 
-impl Keys {
+impl UserTokenKeys {
     /// Creates the keys from `clients.secret`.
     #[must_use]
     pub fn new<'a>(secrets: impl IntoIterator<Item = &'a str>) -> Self {
@@ -113,49 +113,49 @@ impl Keys {
     /// True if one of the keys has signed the token. Its claims are not checked.
     #[must_use]
     pub fn has_signed(&self, token: &str) -> bool {
-        self.claims(token).is_ok()
+        self.verified_claims(token).is_ok()
     }
 
-    fn claims(&self, token: &str) -> Result<Claims, Refusal> {
-        let parts = (token.len() <= TOKEN_BYTES_MAX).then(|| Parts::of(token).ok()).flatten().ok_or(Refusal::Malformed)?;
-        let algorithm = ALGORITHMS.iter().position(|(name, _)| *name == parts.algorithm).ok_or(Refusal::Algorithm)?;
-        if !self.0.iter().any(|keys| parts.is_signed_with(&keys[algorithm])) {
-            return Err(Refusal::Signature);
+    fn verified_claims(&self, token: &str) -> Result<Claims, Refusal> {
+        let token_parts = (token.len() <= TOKEN_BYTES_MAX).then(|| TokenParts::parse(token).ok()).flatten().ok_or(Refusal::Malformed)?;
+        let algorithm = ALGORITHMS.iter().position(|(name, _)| *name == token_parts.algorithm).ok_or(Refusal::UnsupportedAlgorithm)?;
+        if !self.0.iter().any(|keys| token_parts.is_signed_with(&keys[algorithm])) {
+            return Err(Refusal::BadSignature);
         }
-        decode(parts.claims).ok_or(Refusal::Malformed)
+        decode(token_parts.claims).ok_or(Refusal::Malformed)
     }
 
     /// Checks a token for this login, and returns the device level that it grants.
     ///
     /// # Errors
     /// The first cause for which the token is not valid for this login.
-    pub fn level(&self, token: &str, login: &Login<'_>) -> Result<DeviceLevel, Refusal> {
-        let Claims { sub, exp, iat, nbf, flag, level } = self.claims(token)?;
-        let require = |holds: bool, refusal| if holds { Ok(()) } else { Err(refusal) };
-        let byte = |claim: &Value| claim.as_u64().and_then(|number| u8::try_from(number).ok());
-        require(sub == login.uid || sub.as_number().is_some_and(|number| number.to_string() == login.uid), Refusal::Subject)?;
+    pub fn verify_login(&self, token: &str, login: &Login<'_>) -> Result<DeviceLevel, Refusal> {
+        let Claims { sub, exp, iat, nbf, flag, level } = self.verified_claims(token)?;
+        let require = |condition: bool, refusal| if condition { Ok(()) } else { Err(refusal) };
+        let as_u8 = |claim: &Value| claim.as_u64().and_then(|number| u8::try_from(number).ok());
+        require(sub == login.uid || sub.as_number().is_some_and(|number| number.to_string() == login.uid), Refusal::SubjectMismatch)?;
         // The system account may write to everybody. A backend might sign a token for it if it lets users choose their uids.
         require(login.uid != SYSTEM_UID, Refusal::SystemAccount)?;
-        require(byte(&flag).ok_or(Refusal::FlagType)? == login.flag.0, Refusal::Flag)?;
-        let level = if level.is_null() { 0 } else { byte(&level).ok_or(Refusal::LevelType)? };
+        require(as_u8(&flag).ok_or(Refusal::InvalidFlag)? == login.flag.0, Refusal::FlagMismatch)?;
+        let level = if level.is_null() { 0 } else { as_u8(&level).ok_or(Refusal::InvalidLevel)? };
         // COMPAT: `exp` is always read as seconds. Libraries compute it from an `iat` in milliseconds, and such tokens would expire at once.
-        require(exp.as_f64().ok_or(Refusal::ExpiryType)? * 1000.0 >= login.now_ms.saturating_add(1) as f64, Refusal::Expired)?;
+        require(exp.as_f64().ok_or(Refusal::InvalidExpiry)? * 1000.0 >= login.now_ms.saturating_add(1) as f64, Refusal::Expired)?;
         let latest_ms = login.now_ms.saturating_add(NBF_TOLERANCE_MS) as f64;
         let not_before = nbf.as_f64().or_else(|| nbf.as_str()?.parse().ok());
-        require(not_before.is_none_or(|time| time_ms(time, login.uid) <= latest_ms), Refusal::NotYetValid)?;
-        let issued_ms = if iat.is_null() { 0.0 } else { time_ms(iat.as_f64().ok_or(Refusal::IssueType)?, login.uid) };
-        require(login.quit_ms == 0 || issued_ms >= login.quit_ms as f64, Refusal::SignedOut)?;
+        require(not_before.is_none_or(|time| to_unix_ms(time, login.uid) <= latest_ms), Refusal::NotYetValid)?;
+        let issued_ms = if iat.is_null() { 0.0 } else { to_unix_ms(iat.as_f64().ok_or(Refusal::InvalidIssuedAt)?, login.uid) };
+        require(login.signed_out_ms == 0 || issued_ms >= login.signed_out_ms as f64, Refusal::SignedOut)?;
         Ok(if level == DeviceLevel::MASTER.0 { DeviceLevel::MASTER } else { DeviceLevel::SLAVE })
     }
 }
 
 /// Converts `iat` or `nbf` to ms since 1970. They should be seconds, but some backends write milliseconds or smaller units.
-fn time_ms(time: f64, uid: &str) -> f64 {
-    static WRONG_UNIT: RateLimited = RateLimited::every(WARN_EVERY);
+fn to_unix_ms(time: f64, uid: &str) -> f64 {
+    static WRONG_UNIT: LogRateLimiter = LogRateLimiter::every(WARN_INTERVAL);
     if time <= SECONDS_MAX {
         return time * 1000.0;
     }
-    if let Some(suppressed) = WRONG_UNIT.pass() {
+    if let Some(suppressed) = WRONG_UNIT.check() {
         tracing::warn!(
             uid,
             suppressed,
@@ -174,21 +174,21 @@ mod tests {
     use crate::{BASE64, encode, sign};
 
     const SECRET: &str = "0123456789abcdef0123456789abcdef";
-    const ANN: Login<'_> = Login { uid: "ann", flag: DeviceFlag(1), quit_ms: 0, now_ms: 50_000 };
+    const ANN: Login<'_> = Login { uid: "ann", flag: DeviceFlag(1), signed_out_ms: 0, now_ms: 50_000 };
 
-    fn signed(secret: &str, claims: &Value) -> String {
+    fn sign_claims(secret: &str, claims: &Value) -> String {
         sign(&Key::new(HMAC_SHA256, secret.as_bytes()), claims)
     }
 
     /// Checks a valid token for [`ANN`] in which some claims are replaced.
-    fn with(changed: &Value, login: &Login<'_>) -> Result<DeviceLevel, Refusal> {
+    fn verify_with(overrides: &Value, login: &Login<'_>) -> Result<DeviceLevel, Refusal> {
         let mut claims = json!({"sub": "ann", "exp": 51, "flag": 1});
-        claims.as_object_mut().unwrap().extend(changed.as_object().unwrap().clone());
-        Keys::new(["another one, which is being replaced", SECRET]).level(&signed(SECRET, &claims), login)
+        claims.as_object_mut().unwrap().extend(overrides.as_object().unwrap().clone());
+        UserTokenKeys::new(["another one, which is being replaced", SECRET]).verify_login(&sign_claims(SECRET, &claims), login)
     }
 
     #[test]
-    fn a_token_counts_for_its_user_device_and_time() {
+    fn checks_subject_device_and_time_claims() {
         let (slave, master) = (Ok(DeviceLevel::SLAVE), Ok(DeviceLevel::MASTER));
         for (claims, expected) in [
             (json!({}), slave),
@@ -196,60 +196,66 @@ mod tests {
             (json!({"nbf": 110, "iat": 9_999, "aud": "billing", "level": null}), slave),
             (json!({"nbf": "soon"}), slave),
             (json!({"nbf": 111}), Err(Refusal::NotYetValid)),
-            (json!({"sub": "ben"}), Err(Refusal::Subject)),
-            (json!({"sub": null}), Err(Refusal::Subject)),
-            (json!({"exp": null}), Err(Refusal::ExpiryType)),
+            (json!({"sub": "ben"}), Err(Refusal::SubjectMismatch)),
+            (json!({"sub": null}), Err(Refusal::SubjectMismatch)),
+            (json!({"exp": null}), Err(Refusal::InvalidExpiry)),
             (json!({"exp": 50}), Err(Refusal::Expired)),
-            (json!({"flag": null}), Err(Refusal::FlagType)),
-            (json!({"flag": "1"}), Err(Refusal::FlagType)),
-            (json!({"flag": 0}), Err(Refusal::Flag)),
-            (json!({"level": "1"}), Err(Refusal::LevelType)),
-            (json!({"iat": "1"}), Err(Refusal::IssueType)),
+            (json!({"flag": null}), Err(Refusal::InvalidFlag)),
+            (json!({"flag": "1"}), Err(Refusal::InvalidFlag)),
+            (json!({"flag": 0}), Err(Refusal::FlagMismatch)),
+            (json!({"level": "1"}), Err(Refusal::InvalidLevel)),
+            (json!({"iat": "1"}), Err(Refusal::InvalidIssuedAt)),
             (json!({"more": "x".repeat(TOKEN_BYTES_MAX)}), Err(Refusal::Malformed)),
         ] {
-            assert_eq!(with(&claims, &ANN), expected, "{claims}");
+            assert_eq!(verify_with(&claims, &ANN), expected, "{claims}");
         }
-        assert_eq!(with(&json!({"sub": SYSTEM_UID}), &Login { uid: SYSTEM_UID, ..ANN }), Err(Refusal::SystemAccount));
-        assert_eq!(with(&json!({"sub": 4711}), &Login { uid: "4711", ..ANN }), slave);
-        assert_eq!(with(&json!({"flag": 7}), &Login { flag: DeviceFlag(7), ..ANN }), slave);
+        assert_eq!(verify_with(&json!({"sub": SYSTEM_UID}), &Login { uid: SYSTEM_UID, ..ANN }), Err(Refusal::SystemAccount));
+        assert_eq!(verify_with(&json!({"sub": 4711}), &Login { uid: "4711", ..ANN }), slave);
+        assert_eq!(verify_with(&json!({"flag": 7}), &Login { flag: DeviceFlag(7), ..ANN }), slave);
     }
 
     #[test]
-    fn a_sign_out_revokes_earlier_tokens_in_every_unit_of_iat() {
-        const QUIT_MS: i64 = 1_800_000_000_500;
-        let quit = Login { quit_ms: QUIT_MS, now_ms: QUIT_MS + 1_000, ..ANN };
-        let issued = |iat: Value| with(&json!({"exp": 1_800_003_600, "iat": iat, "nbf": iat}), &quit).err();
+    fn sign_out_revokes_earlier_tokens_in_any_iat_unit() {
+        const SIGNED_OUT_MS: i64 = 1_800_000_000_500;
+        let signed_out = Login { signed_out_ms: SIGNED_OUT_MS, now_ms: SIGNED_OUT_MS + 1_000, ..ANN };
+        let refusal_for_iat = |iat: Value| verify_with(&json!({"exp": 1_800_003_600, "iat": iat, "nbf": iat}), &signed_out).err();
         for (before, after) in [(json!(1_800_000_000), json!(1_800_000_001)), (json!(1_800_000_000.25), json!(1_800_000_000.5))] {
-            assert_eq!((issued(before), issued(after)), (Some(Refusal::SignedOut), None));
+            assert_eq!((refusal_for_iat(before), refusal_for_iat(after)), (Some(Refusal::SignedOut), None));
         }
         for unit in [1, 1_000, 1_000_000] {
-            assert_eq!((issued(json!((QUIT_MS - 1) * unit)), issued(json!((QUIT_MS + 1) * unit))), (Some(Refusal::SignedOut), None));
+            assert_eq!(
+                (refusal_for_iat(json!((SIGNED_OUT_MS - 1) * unit)), refusal_for_iat(json!((SIGNED_OUT_MS + 1) * unit))),
+                (Some(Refusal::SignedOut), None)
+            );
         }
-        assert_eq!(issued(Value::Null), Some(Refusal::SignedOut));
+        assert_eq!(refusal_for_iat(Value::Null), Some(Refusal::SignedOut));
     }
 
     #[test]
-    fn only_the_keys_of_the_backend_sign() {
+    fn accepts_only_configured_keys_and_algorithms() {
         let claims = json!({"sub": "ann", "exp": 51, "flag": 1});
         let token = |name: &str, algorithm| {
-            let signed = format!("{}.{}", encode(&json!({"alg": name})), encode(&claims));
-            format!("{signed}.{}", BASE64.encode(ring::hmac::sign(&Key::new(algorithm, SECRET.as_bytes()), signed.as_bytes())))
+            let signing_input = format!("{}.{}", encode(&json!({"alg": name})), encode(&claims));
+            format!(
+                "{signing_input}.{}",
+                BASE64.encode(ring::hmac::sign(&Key::new(algorithm, SECRET.as_bytes()), signing_input.as_bytes()))
+            )
         };
         for (name, algorithm) in ALGORITHMS {
-            assert_eq!(Keys::new([SECRET]).level(&token(name, algorithm), &ANN), Ok(DeviceLevel::SLAVE));
-            for keys in [Keys::default(), Keys::new(["another secret of thirty-two characters"])] {
-                assert_eq!(keys.level(&token(name, algorithm), &ANN), Err(Refusal::Signature));
+            assert_eq!(UserTokenKeys::new([SECRET]).verify_login(&token(name, algorithm), &ANN), Ok(DeviceLevel::SLAVE));
+            for user_token_keys in [UserTokenKeys::default(), UserTokenKeys::new(["another secret of thirty-two characters"])] {
+                assert_eq!(user_token_keys.verify_login(&token(name, algorithm), &ANN), Err(Refusal::BadSignature));
             }
         }
-        let refusals =
-            [token("none", HMAC_SHA256), token("HS512", HMAC_SHA256), "t1".into()].map(|token| Keys::new([SECRET]).level(&token, &ANN));
-        assert_eq!(refusals, [Refusal::Algorithm, Refusal::Signature, Refusal::Malformed].map(Err));
+        let refusals = [token("none", HMAC_SHA256), token("HS512", HMAC_SHA256), "t1".into()]
+            .map(|token| UserTokenKeys::new([SECRET]).verify_login(&token, &ANN));
+        assert_eq!(refusals, [Refusal::UnsupportedAlgorithm, Refusal::BadSignature, Refusal::Malformed].map(Err));
     }
 
     #[test]
-    fn takes_what_other_libraries_sign() {
+    fn accepts_token_signed_by_another_library() {
         // Signed with the HMAC of Python's standard library. It expires in 2100.
         let token = "eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9.eyJzdWIiOiJhbm4iLCJmbGFnIjoxLCJleHAiOjQxMDI0NDQ4MDAsImlhdCI6MX0.Lb91Qi-rfpBf4WQjLI8ePS2jcXcvAH-jWONA6ZakMyQ";
-        assert_eq!(Keys::new([SECRET]).level(token, &ANN), Ok(DeviceLevel::SLAVE));
+        assert_eq!(UserTokenKeys::new([SECRET]).verify_login(token, &ANN), Ok(DeviceLevel::SLAVE));
     }
 }

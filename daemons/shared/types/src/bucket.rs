@@ -12,9 +12,9 @@ pub struct Bucket(u16);
 
 impl Bucket {
     /// The bucket of a routing key: a uid, or the base id of a channel (`ChannelKey::routing_id`).
-    pub fn of(key: &str) -> Self {
-        let slot = crc32fast::hash(key.as_bytes()) % u32::from(BUCKETS);
-        Self(u16::try_from(slot).unwrap_or(0))
+    pub fn for_key(key: &str) -> Self {
+        let index = crc32fast::hash(key.as_bytes()) % u32::from(BUCKETS);
+        Self(u16::try_from(index).unwrap_or(0))
     }
 
     /// The bucket with this index, or `None` when it is not below [`BUCKETS`].
@@ -54,27 +54,27 @@ mod tests {
 
     #[test]
     fn buckets_follow_crc32() {
-        assert_eq!(u32::from(Bucket::of("u1").index()) % 64, 54);
-        assert_eq!(u32::from(Bucket::of("u2@u1").index()) % 64, 1);
+        assert_eq!(u32::from(Bucket::for_key("u1").index()) % 64, 54);
+        assert_eq!(u32::from(Bucket::for_key("u2@u1").index()) % 64, 1);
     }
 
     #[test]
-    fn a_new_slot_takes_only_what_it_wins() {
+    fn adding_a_slot_moves_buckets_only_to_it() {
         for bucket in Bucket::all() {
             let before = owner_slot(bucket, &[0, 1, 2]);
             let after = owner_slot(bucket, &[3, 2, 1, 0]);
             assert!(after == before || after == Some(3));
         }
-        assert_eq!(owner_slot(Bucket::of("x"), &[]), None);
+        assert_eq!(owner_slot(Bucket::for_key("x"), &[]), None);
     }
 
     #[test]
-    fn shares_are_even() {
-        let mut share = [0_u32; 4];
+    fn buckets_are_evenly_distributed() {
+        let mut counts = [0_u32; 4];
         for bucket in Bucket::all() {
             let slot = owner_slot(bucket, &[0, 1, 2, 3]).expect("the pool is not empty");
-            share[usize::from(slot)] += 1;
+            counts[usize::from(slot)] += 1;
         }
-        assert!(share.iter().all(|&n| (180..330).contains(&n)), "{share:?}");
+        assert!(counts.iter().all(|&n| (180..330).contains(&n)), "{counts:?}");
     }
 }

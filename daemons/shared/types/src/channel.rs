@@ -69,7 +69,7 @@ impl ChannelKey {
 
     /// The bucket of the channel.
     pub fn bucket(&self) -> crate::Bucket {
-        crate::Bucket::of(self.routing_id())
+        crate::Bucket::for_key(self.routing_id())
     }
 
     /// True for a command channel.
@@ -115,29 +115,29 @@ pub fn person_peer<'a>(internal_id: &'a str, uid: &str) -> Option<&'a str> {
     }
 }
 
-/// Converts the channel id that a sender gave (`named`) to the internal id. For person and agent channels, the internal id has both uids. Other ids
+/// Converts the channel id that a sender gave (`external_id`) to the internal id. For person and agent channels, the internal id has both uids. Other ids
 /// are unchanged (`docs/protocol/client.md` §9.2, §9.3).
-pub fn internal_id<'a>(kind: ChannelType, named: &'a str, sender: &str) -> Cow<'a, str> {
+pub fn internal_id<'a>(kind: ChannelType, external_id: &'a str, sender: &str) -> Cow<'a, str> {
     match kind {
-        ChannelType::PERSON => Cow::Owned(person_channel_id(named, sender)),
-        ChannelType::AGENT => match person_parts(named) {
-            Some((a, b)) if a == sender || b == sender => Cow::Borrowed(named),
-            _ => Cow::Owned(format!("{sender}@{named}")),
+        ChannelType::PERSON => Cow::Owned(person_channel_id(external_id, sender)),
+        ChannelType::AGENT => match person_parts(external_id) {
+            Some((a, b)) if a == sender || b == sender => Cow::Borrowed(external_id),
+            _ => Cow::Owned(format!("{sender}@{external_id}")),
         },
-        _ => Cow::Borrowed(named),
+        _ => Cow::Borrowed(external_id),
     }
 }
 
-/// Converts an internal id back to the channel id that the sender gave, without the command suffix. `named` is the id from the sender's request if it
-/// cannot be derived from the internal id. Otherwise `named` is empty.
+/// Converts an internal id back to the channel id that the sender gave, without the command suffix. `external_id` is the id from the sender's request if it
+/// cannot be derived from the internal id. Otherwise `external_id` is empty.
 ///
 /// Temporary channels keep the suffix, because a command to a list of users has no base channel.
-pub fn named_id<'a>(kind: ChannelType, internal_id: &'a str, named: &'a str, sender: &str) -> &'a str {
+pub fn external_id<'a>(kind: ChannelType, internal_id: &'a str, external_id: &'a str, sender: &str) -> &'a str {
     if kind == ChannelType::TEMP {
         return internal_id;
     }
-    let base = base_id(if named.is_empty() { internal_id } else { named });
-    let peer = (kind == ChannelType::PERSON && named.is_empty()).then(|| person_peer(base, sender)).flatten();
+    let base = base_id(if external_id.is_empty() { internal_id } else { external_id });
+    let peer = (kind == ChannelType::PERSON && external_id.is_empty()).then(|| person_peer(base, sender)).flatten();
     peer.unwrap_or(base)
 }
 
@@ -148,7 +148,7 @@ pub fn has_special_chars(id: &str) -> bool {
 
 /// Tells who receives the messages of a channel.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Source<'a> {
+pub enum Recipients<'a> {
     /// Only these uids.
     Fixed(Vec<&'a str>),
     /// The members of the base channel, and optionally one more uid that is part of the channel id.
@@ -167,17 +167,17 @@ pub fn addressee<'a>(kind: ChannelType, channel_id: &'a str, sender: &str) -> Op
 }
 
 /// Returns who receives the messages of a channel (`docs/protocol/semantics.md` §10).
-pub fn source(kind: ChannelType, channel_id: &str) -> Source<'_> {
+pub fn recipients(kind: ChannelType, channel_id: &str) -> Recipients<'_> {
     let base = base_id(channel_id);
     match kind {
         ChannelType::PERSON | ChannelType::AGENT => match person_parts(base) {
-            Some((a, b)) if a == b => Source::Fixed(vec![a]),
-            Some((a, b)) => Source::Fixed(vec![a, b]),
-            None => Source::Fixed(Vec::new()),
+            Some((a, b)) if a == b => Recipients::Fixed(vec![a]),
+            Some((a, b)) => Recipients::Fixed(vec![a, b]),
+            None => Recipients::Fixed(Vec::new()),
         },
-        ChannelType::CUSTOMER_SERVICE => Source::Members(base.split_once('|').map(|(visitor, _)| visitor)),
-        ChannelType::VISITORS => Source::Members(Some(base)),
-        _ => Source::Members(None),
+        ChannelType::CUSTOMER_SERVICE => Recipients::Members(base.split_once('|').map(|(visitor, _)| visitor)),
+        ChannelType::VISITORS => Recipients::Members(Some(base)),
+        _ => Recipients::Members(None),
     }
 }
 
@@ -207,16 +207,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sources() {
-        let members = Source::Members;
-        assert_eq!(source(ChannelType::PERSON, "bob@alice"), Source::Fixed(vec!["bob", "alice"]));
-        assert_eq!(source(ChannelType::PERSON, "bob@alice____cmd"), Source::Fixed(vec!["bob", "alice"]));
-        assert_eq!(source(ChannelType::PERSON, "bob@bob"), Source::Fixed(vec!["bob"]));
-        assert_eq!(source(ChannelType::AGENT, "bob@bot"), Source::Fixed(vec!["bob", "bot"]));
-        assert_eq!(source(ChannelType::CUSTOMER_SERVICE, "v1|shop____cmd"), members(Some("v1")));
-        assert_eq!(source(ChannelType::CUSTOMER_SERVICE, "shop"), members(None));
-        assert_eq!(source(ChannelType::VISITORS, "v1"), members(Some("v1")));
-        assert_eq!(source(ChannelType::GROUP, "g"), members(None));
+    fn recipients_by_channel_type() {
+        let members = Recipients::Members;
+        assert_eq!(recipients(ChannelType::PERSON, "bob@alice"), Recipients::Fixed(vec!["bob", "alice"]));
+        assert_eq!(recipients(ChannelType::PERSON, "bob@alice____cmd"), Recipients::Fixed(vec!["bob", "alice"]));
+        assert_eq!(recipients(ChannelType::PERSON, "bob@bob"), Recipients::Fixed(vec!["bob"]));
+        assert_eq!(recipients(ChannelType::AGENT, "bob@bot"), Recipients::Fixed(vec!["bob", "bot"]));
+        assert_eq!(recipients(ChannelType::CUSTOMER_SERVICE, "v1|shop____cmd"), members(Some("v1")));
+        assert_eq!(recipients(ChannelType::CUSTOMER_SERVICE, "shop"), members(None));
+        assert_eq!(recipients(ChannelType::VISITORS, "v1"), members(Some("v1")));
+        assert_eq!(recipients(ChannelType::GROUP, "g"), members(None));
     }
 
     #[test]
@@ -230,24 +230,24 @@ mod tests {
     }
 
     #[test]
-    fn peers_and_commands() {
+    fn command_channel_has_peer_and_bucket_of_its_base() {
         assert_eq!(person_peer("bob@alice____cmd", "bob"), Some("alice"));
         assert_eq!(person_peer("bob@alice", "eve"), None);
         let key = ChannelKey::new("bob@alice____cmd", ChannelType::PERSON);
         assert!(key.is_cmd());
-        assert_eq!(key.bucket(), crate::Bucket::of("bob@alice"));
+        assert_eq!(key.bucket(), crate::Bucket::for_key("bob@alice"));
     }
 
     #[test]
-    fn senders_name_the_other_person() {
-        assert_eq!(named_id(ChannelType::PERSON, "bob@alice____cmd", "", "bob"), "alice");
-        assert_eq!(named_id(ChannelType::AGENT, "ann@bot", "bot", "ann"), "bot");
-        assert_eq!(named_id(ChannelType::GROUP, "g____cmd", "", "ann"), "g");
-        assert_eq!(named_id(ChannelType::TEMP, "17____cmd", "", "ann"), "17____cmd");
+    fn external_id_hides_sender_and_cmd_suffix() {
+        assert_eq!(external_id(ChannelType::PERSON, "bob@alice____cmd", "", "bob"), "alice");
+        assert_eq!(external_id(ChannelType::AGENT, "ann@bot", "bot", "ann"), "bot");
+        assert_eq!(external_id(ChannelType::GROUP, "g____cmd", "", "ann"), "g");
+        assert_eq!(external_id(ChannelType::TEMP, "17____cmd", "", "ann"), "17____cmd");
     }
 
     #[test]
-    fn agent_ids_are_kept_when_the_sender_is_a_part() {
+    fn agent_id_containing_the_sender_is_unchanged() {
         assert_eq!(internal_id(ChannelType::AGENT, "ann@bot", "bot"), "ann@bot");
         assert_eq!(internal_id(ChannelType::AGENT, "bot", "ann"), "ann@bot");
     }

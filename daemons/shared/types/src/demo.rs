@@ -7,20 +7,21 @@ pub const SESSION_DIGITS: usize = 12;
 pub const NAMES: [&str; 4] = ["ann", "ben", "team", "assistant"];
 
 /// Returns the id of a user or of the group in a session, such as `demo-ann-0123456789ab`.
-pub fn name(who: &str, session: &str) -> String {
-    format!("demo-{who}-{session}")
+pub fn make_id(name: &str, session: &str) -> String {
+    format!("demo-{name}-{session}")
 }
 
 /// Session of a demo user or channel. `None`: the id does not belong to the demo.
-pub fn session(id: &str) -> Option<&str> {
-    let (who, session) = id.strip_prefix("demo-")?.rsplit_once('-')?;
-    let is_id = NAMES.contains(&who) && session.len() == SESSION_DIGITS && session.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-    is_id.then_some(session)
+pub fn parse_session(id: &str) -> Option<&str> {
+    let (name, session) = id.strip_prefix("demo-")?.rsplit_once('-')?;
+    let is_demo_id =
+        NAMES.contains(&name) && session.len() == SESSION_DIGITS && session.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
+    is_demo_id.then_some(session)
 }
 
 /// False if `uid` is a demo user and the channel does not belong to the same session.
-pub fn may_reach(uid: &str, channel_id: &str) -> bool {
-    session(uid).is_none_or(|own| session(channel_id) == Some(own))
+pub fn can_send_to(uid: &str, channel_id: &str) -> bool {
+    parse_session(uid).is_none_or(|own_session| parse_session(channel_id) == Some(own_session))
 }
 
 #[cfg(test)]
@@ -28,15 +29,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn people_of_the_demo_keep_to_themselves() {
-        let (ann, ben, other) = (name("ann", "0123456789ab"), name("ben", "0123456789ab"), name("ben", "ba9876543210"));
-        assert!(may_reach(&ann, &ben) && may_reach("ann", "ben") && may_reach("ann", &ben) && may_reach("demo-ann", "ben"));
-        for reached in [&other, "ben", "", "demo-", "____system", "systemcmdonline", "demo-0123456789ab", "x-0123456789ab"] {
-            assert!(!may_reach(&ann, reached), "{reached}");
+    fn demo_users_reach_only_their_own_session() {
+        let (ann, ben, other) = (make_id("ann", "0123456789ab"), make_id("ben", "0123456789ab"), make_id("ben", "ba9876543210"));
+        assert!(can_send_to(&ann, &ben) && can_send_to("ann", "ben") && can_send_to("ann", &ben) && can_send_to("demo-ann", "ben"));
+        for target in [&other, "ben", "", "demo-", "____system", "systemcmdonline", "demo-0123456789ab", "x-0123456789ab"] {
+            assert!(!can_send_to(&ann, target), "{target}");
         }
-        for named in [format!("demo-bob@{ann}"), "demo-bob|x-0123456789ab".to_owned()] {
-            assert!(!may_reach(&ann, &named), "{named}: an agent channel, and one of customer service, with somebody else");
+        for target in [format!("demo-bob@{ann}"), "demo-bob|x-0123456789ab".to_owned()] {
+            assert!(!can_send_to(&ann, &target), "{target}: an agent channel, and one of customer service, with somebody else");
         }
-        assert!(may_reach("demo-0b0e8400-e29b-41d4-a716-446655440000", "ben"), "a user of an application");
+        assert!(can_send_to("demo-0b0e8400-e29b-41d4-a716-446655440000", "ben"), "a user of an application");
     }
 }

@@ -7,15 +7,15 @@ use std::process::ExitCode;
 #[repr(u8)]
 pub enum Exit {
     /// The work is done, or the program was asked to stop.
-    Done = 0,
+    Success = 0,
     /// A failure that has no more specific code. For `wkctl status`: something is not ready.
     Failed = 1,
     /// `wkctl`: the command line is wrong. The argument parser itself exits with this code.
     CommandLine = 2,
     /// `wkctl status`: nothing runs.
-    NothingRuns = 3,
+    NotRunning = 3,
     /// `wkctl`: no such daemon or operation.
-    Unknown = 4,
+    NotFound = 4,
     /// `wkctl`: an operation failed, and its changes were not rolled back.
     Incomplete = 5,
     /// `wkctl`: a start failed and was rolled back.
@@ -44,7 +44,7 @@ pub enum Exit {
     /// A daemon was in a crash loop for longer than its setting `escalateAfter`.
     Escalated = 101,
     /// Not a fault: the daemon must restart, because another node now serves the clients, or has continued to serve without this node.
-    Anew = 102,
+    Superseded = 102,
 }
 
 impl Exit {

@@ -4,16 +4,16 @@
 pub fn hash_payload(payload: &[u8]) -> u64 {
     let mut hash = 0x9e37_79b9_7f4a_7c15_u64;
     let mut words = payload.chunks_exact(8);
-    let mut eat = |word: [u8; 8]| {
+    let mut absorb = |word: [u8; 8]| {
         hash = (hash ^ u64::from_le_bytes(word)).wrapping_mul(0xff51_afd7_ed55_8ccd);
         hash ^= hash >> 32;
     };
     for word in &mut words {
-        eat(word.try_into().unwrap_or_default());
+        absorb(word.try_into().unwrap_or_default());
     }
     let mut last = [0; 8];
     last.iter_mut().zip(words.remainder()).for_each(|(to, from)| *to = *from);
-    eat(last);
+    absorb(last);
     mix(hash ^ payload.len() as u64)
 }
 
@@ -30,11 +30,11 @@ pub fn fnv1a64(bytes: &[u8]) -> u64 {
 }
 
 /// Returns the sort key of an entry in a list that is sorted by time. The key looks like a time in ns: the milliseconds are `ms`, and the lower
-/// digits are a hash of `id` and `sub`, to distinguish entries of the same millisecond. The key is a multiple of 256, so that JavaScript can hold it
+/// digits are a hash of `id` and `sub_id`, to distinguish entries of the same millisecond. The key is a multiple of 256, so that JavaScript can hold it
 /// exactly as a double.
-pub fn listed_place(ms: i64, id: &str, sub: u32) -> i64 {
-    let apart = fnv1a64(id.as_bytes()).wrapping_add(u64::from(sub) << 8) % 1_000_000;
-    ms.saturating_mul(1_000_000).saturating_add(i64::try_from(apart).unwrap_or(0)) & !255
+pub fn list_sort_key(ms: i64, id: &str, sub_id: u32) -> i64 {
+    let tiebreaker = fnv1a64(id.as_bytes()).wrapping_add(u64::from(sub_id) << 8) % 1_000_000;
+    ms.saturating_mul(1_000_000).saturating_add(i64::try_from(tiebreaker).unwrap_or(0)) & !255
 }
 
 #[cfg(test)]
@@ -42,10 +42,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_of_one_millisecond_have_places_of_their_own() {
-        assert_ne!(listed_place(5, "a", 1), listed_place(5, "b", 1));
-        assert_ne!(listed_place(5, "a", 1), listed_place(5, "a", 2));
-        assert_eq!(listed_place(5, "a", 1) / 1_000_000, 5);
-        assert_eq!(listed_place(1_797_778_085_953, "a", 1) % 256, 0);
+    fn sort_keys_differ_within_one_millisecond() {
+        assert_ne!(list_sort_key(5, "a", 1), list_sort_key(5, "b", 1));
+        assert_ne!(list_sort_key(5, "a", 1), list_sort_key(5, "a", 2));
+        assert_eq!(list_sort_key(5, "a", 1) / 1_000_000, 5);
+        assert_eq!(list_sort_key(1_797_778_085_953, "a", 1) % 256, 0);
     }
 }

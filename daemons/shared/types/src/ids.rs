@@ -29,32 +29,32 @@ pub type MessageSeq = u64;
 pub type Incarnation = u64;
 
 /// Address of a daemon's process, relative to this node. It has the node (10 bits) and the *slot*, the instance number of the daemon (6 bits), like
-/// the upper bits of a connection id. Node 0 means this node, so the place of a local process equals its slot.
+/// the upper bits of a connection id. Node 0 means this node, so the address of a local process equals its slot.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
-pub struct Place(u16);
+pub struct ProcessAddr(u16);
 
-impl Place {
+impl ProcessAddr {
     const SLOT_BITS: u32 = 6;
     const SLOT_MASK: u16 = (1 << Self::SLOT_BITS) - 1;
 
-    /// Creates the place of a process on this node.
-    pub const fn here(slot: u16) -> Self {
+    /// Creates the address of a process on this node.
+    pub const fn local(slot: u16) -> Self {
         debug_assert!(slot <= Self::SLOT_MASK, "a daemon has 64 slots at most");
         Self(slot & Self::SLOT_MASK)
     }
 
-    /// Creates the place of a process on another node.
+    /// Creates the address of a process on another node.
     pub const fn new(node: NodeId, slot: u16) -> Self {
-        Self(node.0 << Self::SLOT_BITS | Self::here(slot).0)
+        Self(node.0 << Self::SLOT_BITS | Self::local(slot).0)
     }
 
-    /// Creates a place from its number.
-    pub const fn from_number(number: u16) -> Self {
-        Self(number)
+    /// Creates an address from its number.
+    pub const fn from_raw(raw: u16) -> Self {
+        Self(raw)
     }
 
-    /// Returns the place as a number. For a process on this node, this is its slot.
-    pub const fn number(self) -> u16 {
+    /// Returns the address as a number. For a process on this node, this is its slot.
+    pub const fn to_raw(self) -> u16 {
         self.0
     }
 
@@ -64,7 +64,7 @@ impl Place {
     }
 
     /// True for a process on this node.
-    pub const fn is_here(self) -> bool {
+    pub const fn is_local(self) -> bool {
         self.node().0 == 0
     }
 
@@ -74,13 +74,13 @@ impl Place {
     }
 }
 
-impl fmt::Debug for Place {
+impl fmt::Debug for ProcessAddr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.is_here() { write!(f, "{}", self.slot()) } else { write!(f, "{}.{}", self.node(), self.slot()) }
+        if self.is_local() { write!(f, "{}", self.slot()) } else { write!(f, "{}.{}", self.node(), self.slot()) }
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for ProcessAddr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(self, f)
     }
@@ -112,9 +112,13 @@ impl ConnId {
         u16::try_from(self.0 >> 48 & 0x3f).unwrap_or(0)
     }
 
-    /// Place of the gateway that holds the socket, seen from node `me`. With `me` = 0 (a single node), all connections are local.
-    pub fn place(self, me: NodeId) -> Place {
-        if me.0 == 0 || self.node() == me { Place::here(self.gateway_slot()) } else { Place::new(self.node(), self.gateway_slot()) }
+    /// Address of the gateway that holds the socket, seen from node `local_node`. With `local_node` = 0 (a single node), all connections are local.
+    pub fn gateway_addr(self, local_node: NodeId) -> ProcessAddr {
+        if local_node.0 == 0 || self.node() == local_node {
+            ProcessAddr::local(self.gateway_slot())
+        } else {
+            ProcessAddr::new(self.node(), self.gateway_slot())
+        }
     }
 
     /// Counter within the gateway slot.
@@ -123,15 +127,15 @@ impl ConnId {
     }
 
     /// Number of the connection on its node, as backends see it. For the first 32 gateways of a node it is below 2^53, so it is exact in JavaScript.
-    pub fn on_node(self) -> u64 {
+    pub fn node_local_id(self) -> u64 {
         self.0 & ((1 << 54) - 1)
     }
 
-    /// Converts a connection number from a backend to a connection id. The number is either a whole id, or a result of [`ConnId::on_node`]. In the
+    /// Converts a connection number from a backend to a connection id. The number is either a whole id, or a result of [`ConnId::node_local_id`]. In the
     /// second case `node` is added.
-    pub fn named(node: NodeId, number: u64) -> Self {
-        let own = Self(number);
-        Self::new(if own.node().0 == 0 { node } else { own.node() }, own.gateway_slot(), own.counter())
+    pub fn from_backend_id(node: NodeId, backend_id: u64) -> Self {
+        let id = Self(backend_id);
+        Self::new(if id.node().0 == 0 { node } else { id.node() }, id.gateway_slot(), id.counter())
     }
 
     /// True for [`ConnId::NONE`].
@@ -157,21 +161,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn conn_id_keeps_its_parts() {
+    fn conn_id_round_trips_its_parts() {
         let id = ConnId::new(NodeId(1001), 63, ConnId::COUNTER_MAX);
         assert_eq!((id.node(), id.gateway_slot(), id.counter()), (NodeId(1001), 63, ConnId::COUNTER_MAX));
         assert_eq!(id.to_string(), "1001.63.281474976710655");
-        assert_eq!((ConnId::named(NodeId(1001), id.on_node()), ConnId::named(NodeId(7), id.0)), (id, id));
-        assert!(ConnId::new(NodeId(1001), 31, ConnId::COUNTER_MAX).on_node() < 1 << 53);
+        assert_eq!((ConnId::from_backend_id(NodeId(1001), id.node_local_id()), ConnId::from_backend_id(NodeId(7), id.0)), (id, id));
+        assert!(ConnId::new(NodeId(1001), 31, ConnId::COUNTER_MAX).node_local_id() < 1 << 53);
     }
 
     #[test]
-    fn a_place_on_this_node_is_a_slot() {
+    fn local_process_addr_equals_its_slot() {
         let id = ConnId::new(NodeId(1001), 5, 9);
-        assert_eq!((id.place(NodeId(1001)), id.place(NodeId(0))), (Place::here(5), Place::here(5)));
-        assert_eq!((Place::here(5).number(), Place::here(5).to_string()), (5, "5".to_owned()));
-        let other = id.place(NodeId(7));
-        assert_eq!((other.node(), other.slot(), other.is_here()), (NodeId(1001), 5, false));
-        assert_eq!((Place::from_number(other.number()), other.to_string()), (other, "1001.5".to_owned()));
+        assert_eq!((id.gateway_addr(NodeId(1001)), id.gateway_addr(NodeId(0))), (ProcessAddr::local(5), ProcessAddr::local(5)));
+        assert_eq!((ProcessAddr::local(5).to_raw(), ProcessAddr::local(5).to_string()), (5, "5".to_owned()));
+        let remote = id.gateway_addr(NodeId(7));
+        assert_eq!((remote.node(), remote.slot(), remote.is_local()), (NodeId(1001), 5, false));
+        assert_eq!((ProcessAddr::from_raw(remote.to_raw()), remote.to_string()), (remote, "1001.5".to_owned()));
     }
 }

@@ -3,9 +3,9 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::ids::Place;
+use crate::ids::ProcessAddr;
 
-/// A pool of worker processes of one kind. Each worker of a pool owns a share of the users or channels.
+/// A pool of worker processes of one kind. Each worker of a pool owns a part of the users or channels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Pool {
     /// Handles login, presence and decryption. The work is divided by uid.
@@ -109,9 +109,9 @@ pub struct InstanceName {
 }
 
 impl InstanceName {
-    /// Place of the instance, seen from its own node.
-    pub const fn place(self) -> Place {
-        Place::here(self.slot)
+    /// Address of the instance, seen from its own node.
+    pub const fn process_addr(self) -> ProcessAddr {
+        ProcessAddr::local(self.slot)
     }
 }
 

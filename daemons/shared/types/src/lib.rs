@@ -17,13 +17,13 @@ pub mod limits;
 pub mod message_ids;
 pub mod permission;
 pub mod reason;
+pub mod sync_filter;
 pub mod visitors;
-pub mod wanted;
 
 pub use bucket::{BUCKETS, Bucket, owner_slot};
 pub use channel::{ChannelKey, ChannelType, DeviceFlag, DeviceLevel, SYSTEM_UID};
 pub use exit::Exit;
-pub use ids::{ConnId, Incarnation, MessageId, MessageSeq, NodeId, Place};
+pub use ids::{ConnId, Incarnation, MessageId, MessageSeq, NodeId, ProcessAddr};
 pub use instance::{Daemon, InstanceName, Pool};
-pub use message_ids::{IdLease, IdMaker};
+pub use message_ids::{IdGenerator, IdLease};
 pub use reason::Reason;

@@ -2,14 +2,14 @@
 //!
 //! | Bits | 41 | 10 | 3 | 1 | 3 | 5 |
 //! |---|---|---|---|---|---|---|
-//! | | ms since [`EPOCH_MS`] | node | turn | 0 | lane | step |
+//! | | ms since [`EPOCH_MS`] | node | major | 0 | lane | minor |
 //!
-//! The cluster daemon leases a different *lane* to each process that creates ids. *Turn* and *step* are two counters for the ids of one millisecond.
+//! The cluster daemon leases a different *lane* to each process that creates ids. *Major* and *minor* are two counters for the ids of one millisecond.
 //!
-//! COMPAT: the bit after the turn is 1 in ids that earlier releases created in advance.
+//! COMPAT: the bit after the major counter is 1 in ids that earlier releases created in advance.
 //!
-//! JavaScript, and other software that reads numbers as doubles, cannot see lane and step. A double of this size loses the lowest 8 bits, and from
-//! 2028 on the lowest 9 bits. So each id gets a new turn as long as turns are left. The step is increased only at very high message rates.
+//! JavaScript, and other software that reads numbers as doubles, cannot see the lane and the minor counter. A double of this size loses the lowest 8 bits, and from
+//! 2028 on the lowest 9 bits. So each id gets a new major value as long as one is left. The minor counter is increased only at very high message rates.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
@@ -19,21 +19,21 @@ use crate::{MessageId, NodeId};
 pub const EPOCH_MS: u64 = 1_288_834_974_657;
 /// Length of the time range that ids can represent, starting at [`EPOCH_MS`]. A clock outside this range is ignored. Unit: ms.
 pub const SPAN_MS: u64 = 1 << 41;
-/// Number of lanes, and so the number of processes per node that can create ids at the same time. Even lanes normally use turns 0 to 3, and odd lanes
-/// turns 4 to 7.
+/// Number of lanes, and so the number of processes per node that can create ids at the same time. Even lanes normally use the major values 0 to 3, and odd lanes
+/// 4 to 7.
 pub const LANES: usize = 8;
 /// Number of ids that a lane has for each millisecond.
-const IDS_PER_MS: i64 = TURNS * STEPS;
-/// When the turns of a millisecond are used up, the time in ids may run this far ahead of the clock. That keeps the ids different as doubles.
+const IDS_PER_MS: i64 = MAJOR_COUNT * MINOR_COUNT;
+/// When the major values of a millisecond are used up, the time in ids may run this far ahead of the clock. That keeps the ids different as doubles.
 /// Unit: ms.
-const AHEAD_MS: i64 = 16;
+const AHEAD_MS_MAX: i64 = 16;
 
 const TIME_SHIFT: u32 = 22;
 const NODE_SHIFT: u32 = 12;
-const TURN_SHIFT: u32 = 9;
+const MAJOR_SHIFT: u32 = 9;
 const LANE_SHIFT: u32 = 5;
-const TURNS: i64 = 1 << (NODE_SHIFT - TURN_SHIFT);
-const STEPS: i64 = 1 << LANE_SHIFT;
+const MAJOR_COUNT: i64 = 1 << (NODE_SHIFT - MAJOR_SHIFT);
+const MINOR_COUNT: i64 = 1 << LANE_SHIFT;
 
 /// Time in an id. Unit: ms since 1970.
 pub const fn time_ms(id: MessageId) -> i64 {
@@ -62,20 +62,20 @@ pub struct IdLease {
 
 /// Creates the message ids of a process. Threads share it without a lock: creating an id takes one compare-and-swap.
 #[derive(Debug, Default)]
-pub struct IdMaker {
+pub struct IdGenerator {
     /// The newest id.
     last: AtomicI64,
     /// End of the lease.
     end: AtomicI64,
     /// The lease should be renewed when `last` reaches this id.
-    low: AtomicI64,
+    renew_at: AtomicI64,
     /// Time by which ids are ahead of the clock, after the clock was set back. Unit: ms.
     lead_ms: AtomicI64,
 }
 
-impl IdMaker {
-    /// Creates a maker that continues after the id `last`. It creates no ids until [`IdMaker::renew`] is called.
-    pub fn behind(last: MessageId) -> Self {
+impl IdGenerator {
+    /// Creates a generator that continues after the id `last`. It creates no ids until [`IdGenerator::renew`] is called.
+    pub fn starting_after(last: MessageId) -> Self {
         Self { last: AtomicI64::new(last), ..Self::default() }
     }
 
@@ -90,28 +90,28 @@ impl IdMaker {
         } else {
             self.last.fetch_max(lease.first, Ordering::AcqRel);
         }
-        self.low.store(lease.end - (lease.end - lease.first) / 4, Ordering::Relaxed);
+        self.renew_at.store(lease.end - (lease.end - lease.first) / 4, Ordering::Relaxed);
         self.end.store(lease.end, Ordering::Release);
     }
 
     /// Creates an id for a message that arrived at `now_ms`, in ms since 1970. `None`: the lease is used up.
     #[must_use]
-    pub fn make(&self, now_ms: i64) -> Option<MessageId> {
-        let wall = now_ms.saturating_sub_unsigned(EPOCH_MS);
+    pub fn generate(&self, now_ms: i64) -> Option<MessageId> {
+        let wall_ms = now_ms.saturating_sub_unsigned(EPOCH_MS);
         // If the clock is outside the range that ids can represent, use 0. New ids then continue from the last id.
-        let wall = if wall < SPAN_MS.cast_signed() { wall.max(0) } else { 0 };
+        let wall_ms = if wall_ms < SPAN_MS.cast_signed() { wall_ms.max(0) } else { 0 };
         loop {
             let last = self.last.load(Ordering::Acquire);
-            let lead = self.lead_ms.load(Ordering::Relaxed);
-            let clock = clock(last >> TIME_SHIFT, wall, lead);
-            let id = after(last, clock);
+            let lead_ms = self.lead_ms.load(Ordering::Relaxed);
+            let id_time = next_id_time(last >> TIME_SHIFT, wall_ms, lead_ms);
+            let id = next_id(last, id_time);
             if id >= self.end.load(Ordering::Acquire) {
                 return None;
             }
             if self.last.compare_exchange(last, id, Ordering::AcqRel, Ordering::Relaxed).is_ok() {
-                let new_lead = (clock - wall).max(0);
-                if new_lead != lead {
-                    self.lead_ms.store(new_lead, Ordering::Relaxed);
+                let new_lead_ms = (id_time - wall_ms).max(0);
+                if new_lead_ms != lead_ms {
+                    self.lead_ms.store(new_lead_ms, Ordering::Relaxed);
                 }
                 return Some(id);
             }
@@ -119,8 +119,8 @@ impl IdMaker {
     }
 
     /// True when the lease should be renewed.
-    pub fn is_low(&self) -> bool {
-        self.last.load(Ordering::Relaxed) >= self.low.load(Ordering::Relaxed)
+    pub fn needs_renewal(&self) -> bool {
+        self.last.load(Ordering::Relaxed) >= self.renew_at.load(Ordering::Relaxed)
     }
 
     /// The newest id; 0: there is none.
@@ -129,7 +129,7 @@ impl IdMaker {
     }
 
     /// Number of ids that are left in the lease.
-    pub fn room(&self) -> i64 {
+    pub fn remaining(&self) -> i64 {
         let ms = |id: &AtomicI64| id.load(Ordering::Relaxed) >> TIME_SHIFT;
         (ms(&self.end) - ms(&self.last)).max(0) * IDS_PER_MS
     }
@@ -144,41 +144,41 @@ const fn lane_of(id: MessageId) -> i64 {
     id & (0x3ff << NODE_SHIFT | 0xf << LANE_SHIFT)
 }
 
-/// Returns the time to use for the next id. `last` is the time in the last id, and `wall` is the system clock, both in ms since [`EPOCH_MS`]. `lead`
+/// Returns the time to use for the next id. `last` is the time in the last id, and `wall_ms` is the system clock, both in ms since [`EPOCH_MS`]. `lead_ms`
 /// is how many ms the ids are ahead of the system clock.
 ///
 /// If the system clock was set back, new ids must stay above the old ones. The time in ids then advances only in milliseconds in which a message
 /// arrives, so the system clock eventually catches up.
-fn clock(last: i64, wall: i64, lead: i64) -> i64 {
-    let clock = wall + lead;
-    if lead > 0 && clock > last {
-        wall.max(last + 1)
-    } else if last > clock + 2 * AHEAD_MS {
+fn next_id_time(last: i64, wall_ms: i64, lead_ms: i64) -> i64 {
+    let adjusted = wall_ms + lead_ms;
+    if lead_ms > 0 && adjusted > last {
+        wall_ms.max(last + 1)
+    } else if last > adjusted + 2 * AHEAD_MS_MAX {
         last
     } else {
-        clock
+        adjusted
     }
 }
 
 /// Returns the id that follows `last`, at a time in ms since [`EPOCH_MS`].
-fn after(last: MessageId, clock: i64) -> MessageId {
+fn next_id(last: MessageId, id_time: i64) -> MessageId {
     let ms = last >> TIME_SHIFT;
-    let turn = last >> TURN_SHIFT & (TURNS - 1);
+    let major = last >> MAJOR_SHIFT & (MAJOR_COUNT - 1);
     let lane = lane_of(last);
-    let at = |ms: i64, turn: i64| ms << TIME_SHIFT | turn << TURN_SHIFT | lane;
-    // First of the four turns that this lane normally uses. Even and odd lanes use each other's turns only at very high rates.
-    let first = (lane >> LANE_SHIFT & 1) * (TURNS / 2);
-    if clock > ms {
-        at(clock, first)
-    } else if ms <= clock + AHEAD_MS {
-        let next = first.max(turn + 1);
-        if next < first + TURNS / 2 { at(ms, next) } else { at(ms + 1, first) }
-    } else if last & (STEPS - 1) < STEPS - 1 {
+    let compose = |ms: i64, major: i64| ms << TIME_SHIFT | major << MAJOR_SHIFT | lane;
+    // First of the four major values that this lane normally uses. Even and odd lanes use each other's major values only at very high rates.
+    let first_major = (lane >> LANE_SHIFT & 1) * (MAJOR_COUNT / 2);
+    if id_time > ms {
+        compose(id_time, first_major)
+    } else if ms <= id_time + AHEAD_MS_MAX {
+        let next = first_major.max(major + 1);
+        if next < first_major + MAJOR_COUNT / 2 { compose(ms, next) } else { compose(ms + 1, first_major) }
+    } else if last & (MINOR_COUNT - 1) < MINOR_COUNT - 1 {
         last + 1
-    } else if turn + 1 < TURNS {
-        at(ms, turn + 1)
+    } else if major + 1 < MAJOR_COUNT {
+        compose(ms, major + 1)
     } else {
-        at(ms + 1, 0)
+        compose(ms + 1, 0)
     }
 }
 

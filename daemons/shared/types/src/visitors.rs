@@ -13,16 +13,16 @@ impl Visitors {
     }
 
     /// True when this user is a visitor.
-    pub fn has(&self, uid: &str) -> bool {
+    pub fn is_visitor(&self, uid: &str) -> bool {
         !self.0.is_empty() && uid.ends_with(&*self.0)
     }
 }
 
 /// True if a visitor without a token may write to this channel. The visitor's own customer service channel is allowed. So are channels with a member
 /// list, because only backends can add members, and membership is checked later.
-pub fn may_write(visitor: &str, kind: ChannelType, channel_id: &str) -> bool {
+pub fn can_write(visitor: &str, kind: ChannelType, channel_id: &str) -> bool {
     match kind {
-        ChannelType::CUSTOMER_SERVICE => channel_id.split_once('|').is_some_and(|(of, _)| of == visitor),
+        ChannelType::CUSTOMER_SERVICE => channel_id.split_once('|').is_some_and(|(owner, _)| owner == visitor),
         // These channels have no member list, so anybody who claims a visitor's uid could write to them.
         ChannelType::PERSON | ChannelType::AGENT | ChannelType::INFO => false,
         _ => true,
@@ -35,8 +35,8 @@ mod tests {
 
     #[test]
     fn visitors_write_to_their_service_and_where_they_are_members() {
-        let me = "v1___vstr";
-        for (kind, id, may) in [
+        let visitor = "v1___vstr";
+        for (kind, id, expected) in [
             (ChannelType::CUSTOMER_SERVICE, "v1___vstr|shop", true),
             (ChannelType::CUSTOMER_SERVICE, "v2___vstr|shop", false),
             (ChannelType::CUSTOMER_SERVICE, "v1___vstr", false),
@@ -46,9 +46,9 @@ mod tests {
             (ChannelType::AGENT, "v1___vstr@ann", false),
             (ChannelType::INFO, "news", false),
         ] {
-            assert_eq!(may_write(me, kind, id), may, "{kind:?} {id}");
+            assert_eq!(can_write(visitor, kind, id), expected, "{kind:?} {id}");
         }
         let visitors = Visitors::with_suffix("___vstr");
-        assert!(visitors.has(me) && !visitors.has("ann") && !Visitors::default().has(me));
+        assert!(visitors.is_visitor(visitor) && !visitors.is_visitor("ann") && !Visitors::default().is_visitor(visitor));
     }
 }

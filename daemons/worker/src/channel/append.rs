@@ -15,160 +15,160 @@ use wk_types::Reason;
 use wk_types::limits::APPEND_CHANNELS_MAX;
 
 use super::buckets::Buckets;
-use super::cache::{Append, Appending, Chan, Incoming, Verdict};
-use super::handle::{Channels, Out, Rules};
+use super::handler::{ChannelWorker, Output, Rules};
+use super::state::{Append, Channel, DecidedMessage, Incoming, Verdict};
 use crate::limits::{APPEND_BYTES_MAX, APPEND_MESSAGES_MAX, APPEND_RETRY_MAX_MS, APPEND_RETRY_MIN_MS, APPENDS_IN_FLIGHT};
 use crate::origin::Now;
 
 /// Channels that have messages to append.
 #[derive(Debug, Default)]
-pub struct Appends {
+pub struct AppendQueue {
     /// Channels for the next requests, in order.
     ready: VecDeque<usize>,
     /// Channels of each request in flight.
-    requests: Slab<Vec<usize>>,
+    in_flight: Slab<Vec<usize>>,
     /// Time of each planned retry, and its channel. Unit: monotonic ms.
-    delayed: Vec<(u64, usize)>,
+    retries: Vec<(u64, usize)>,
 }
 
-impl Appends {
+impl AppendQueue {
     /// Queues a channel for the next request, unless it is queued already.
-    pub(super) fn queue(&mut self, index: usize, chan: &mut Chan) {
-        if !chan.queued {
-            chan.queued = true;
+    pub(super) fn enqueue(&mut self, index: usize, channel: &mut Channel) {
+        if !channel.in_append_queue {
+            channel.in_append_queue = true;
             self.ready.push_back(index);
         }
     }
 
     /// Sends the next requests and returns their number. `prepare` returns the frame of a channel and the number of its messages.
-    fn send(&mut self, mut prepare: impl FnMut(usize) -> Option<(Bytes, usize)>, out: &mut impl Out) -> u64 {
+    fn send(&mut self, mut prepare: impl FnMut(usize) -> Option<(Bytes, usize)>, output: &mut impl Output) -> u64 {
         let mut sent = 0;
-        while !self.ready.is_empty() && self.requests.len() < APPENDS_IN_FLIGHT {
-            let mut chans = Vec::new();
+        while !self.ready.is_empty() && self.in_flight.len() < APPENDS_IN_FLIGHT {
+            let mut indexes = Vec::new();
             let mut batches = BytesMut::new();
-            let mut messages = 0;
-            while batches.len() < APPEND_BYTES_MAX && messages < APPEND_MESSAGES_MAX && chans.len() < APPEND_CHANNELS_MAX {
+            let mut message_count = 0;
+            while batches.len() < APPEND_BYTES_MAX && message_count < APPEND_MESSAGES_MAX && indexes.len() < APPEND_CHANNELS_MAX {
                 let Some(index) = self.ready.pop_front() else { break };
                 let Some((frame, count)) = prepare(index) else { continue };
                 batches.extend_from_slice(&frame);
-                messages += count;
-                chans.push(index);
+                message_count += count;
+                indexes.push(index);
             }
-            let Ok(channels @ 1..) = u32::try_from(chans.len()) else { continue };
+            let Ok(channel_count @ 1..) = u32::try_from(indexes.len()) else { continue };
             sent += 1;
-            let request = self.requests.insert(chans);
-            out.append(request, channels, batches.freeze());
+            let request_id = self.in_flight.insert(indexes);
+            output.send_append(request_id, channel_count, batches.freeze());
         }
         sent
     }
 }
 
-impl Channels {
+impl ChannelWorker {
     /// Finishes messages at the front of the queue that need no append. Queues the channel when the message in front has to be stored.
-    pub(super) fn move_on(&mut self, index: usize, now: Now, out: &mut impl Out) {
+    pub(super) fn advance_queue(&mut self, index: usize, now: Now, output: &mut impl Output) {
         loop {
-            let Some(chan) = self.chans.get_mut(index) else { return };
-            if chan.append.is_some() {
+            let Some(channel) = self.channels.get_mut(index) else { return };
+            if channel.append.is_some() {
                 return;
             }
-            match chan.appending.front().map(|d| d.verdict) {
+            match channel.append_queue.front().map(|entry| entry.verdict) {
                 None => return,
-                Some(Verdict::Store) => return self.appends.queue(index, chan),
+                Some(Verdict::Store) => return self.appends.enqueue(index, channel),
                 Some(_) => {}
             }
-            let Some(appending) = chan.appending.pop_front() else { return };
-            self.finish(index, appending, now, out);
+            let Some(decided) = channel.append_queue.pop_front() else { return };
+            self.apply_verdict(index, decided, now, output);
         }
     }
 
     /// Carries out a verdict that needs no append.
-    pub(super) fn finish(&mut self, index: usize, appending: Appending, now: Now, out: &mut impl Out) {
-        let Appending { incoming, verdict } = appending;
+    pub(super) fn apply_verdict(&mut self, index: usize, decided: DecidedMessage, now: Now, output: &mut impl Output) {
+        let DecidedMessage { incoming, verdict } = decided;
         match verdict {
             Verdict::Refuse(reason) => {
                 self.counts.refused += 1;
-                answer(&incoming, reason, (incoming.message_id, 0), out);
+                respond(&incoming, reason, (incoming.message_id, 0), output);
             }
-            Verdict::NotStored(code) => {
+            Verdict::StoreFailed(code) => {
                 self.counts.refused += 1;
                 // The api takes every reason except `SYSTEM_ERROR` as a refusal by the rules, not as an error.
                 let is_refused = code == Code::Importing && !incoming.conn.is_none();
                 let reason = if is_refused { Reason::NOT_ALLOW_SEND } else { Reason::SYSTEM_ERROR };
-                answer_with(&incoming, reason, code, (incoming.message_id, 0), out);
+                respond_with_code(&incoming, reason, code, (incoming.message_id, 0), output);
             }
-            Verdict::Known(id, seq) => {
+            Verdict::Duplicate(id, seq) => {
                 self.counts.duplicates += 1;
                 // Do not distribute it again: this process did so when it stored the message, or when it read the journal after its start.
-                answer(&incoming, Reason::SUCCESS, (id, seq), out);
+                respond(&incoming, Reason::SUCCESS, (id, seq), output);
             }
-            Verdict::Pass => self.enqueue_unstored(index, incoming, now),
+            Verdict::DistributeOnly => self.enqueue_unstored(index, incoming, now),
             // INVARIANT: never called with this verdict.
-            Verdict::Store => self.counts.broken += 1,
+            Verdict::Store => self.counts.malformed += 1,
         }
     }
 
     /// Sends the next requests, with one batch per ready channel. Sends nothing while too many bytes wait for distribution.
-    pub(super) fn start_appends(&mut self, out: &mut impl Out) {
-        if self.distribution.has_room() {
-            let prepare = |index| prepare(self.chans.get_mut(index)?, &mut self.buckets, &self.rules);
-            self.counts.appends += self.appends.send(prepare, out);
+    pub(super) fn start_appends(&mut self, output: &mut impl Output) {
+        if self.distribution.has_capacity() {
+            let prepare = |index| prepare_frame(self.channels.get_mut(index)?, &mut self.buckets, &self.rules);
+            self.counts.appends += self.appends.send(prepare, output);
         }
     }
 
     /// Handles the reply to a request; `Err`: the whole request failed with this code.
-    pub fn appended(&mut self, request: usize, reply: Result<pb::AppendReply, Code>, now: Now, out: &mut impl Out) {
-        let Some(chans) = self.appends.requests.try_remove(request) else { return };
+    pub fn on_append_reply(&mut self, request_id: usize, reply: Result<pb::AppendReply, Code>, now: Now, output: &mut impl Output) {
+        let Some(indexes) = self.appends.in_flight.try_remove(request_id) else { return };
         let mut results = match reply {
             // A reply with the wrong number of channels is a bug in the cluster. Its results cannot be matched to the channels.
-            Ok(reply) if reply.channels.len() == chans.len() => reply.channels.into_iter().map(Ok).collect(),
-            Ok(_) => vec![Err(Code::UnknownOutcome); chans.len()],
-            Err(code) => vec![Err(code); chans.len()],
+            Ok(reply) if reply.channels.len() == indexes.len() => reply.channels.into_iter().map(Ok).collect(),
+            Ok(_) => vec![Err(Code::UnknownOutcome); indexes.len()],
+            Err(code) => vec![Err(code); indexes.len()],
         }
         .into_iter();
-        for index in chans {
+        for index in indexes {
             match results.next() {
-                Some(Ok(pb::ChannelAppended { error: Some(error), .. })) => self.not_appended(index, error.code(), now, out),
-                Some(Ok(appended)) => self.stored(index, &appended, now, out),
-                Some(Err(code)) => self.not_appended(index, code, now, out),
+                Some(Ok(pb::ChannelAppended { error: Some(error), .. })) => self.on_append_failed(index, error.code(), now, output),
+                Some(Ok(appended)) => self.on_stored(index, &appended, now, output),
+                Some(Err(code)) => self.on_append_failed(index, code, now, output),
                 None => {}
             }
-            self.chans.touch(index);
+            self.channels.mark_dirty(index);
         }
     }
 
-    /// Answers and distributes the messages of a stored batch, in order.
-    pub(super) fn stored(&mut self, index: usize, appended: &pb::ChannelAppended, now: Now, out: &mut impl Out) {
-        let Some(chan) = self.chans.get_mut(index) else { return };
-        if chan.named.hold_answers(appended) {
+    /// Acknowledges and distributes the messages of a stored batch, in order.
+    pub(super) fn on_stored(&mut self, index: usize, appended: &pb::ChannelAppended, now: Now, output: &mut impl Output) {
+        let Some(channel) = self.channels.get_mut(index) else { return };
+        if channel.conversations.hold_responses(appended) {
             return;
         }
-        let Some(append) = chan.append.take() else { return };
-        let bucket = chan.bucket;
-        if appended.message_ids.len() != append.messages || appended.message_seqs.len() != append.messages {
+        let Some(append) = channel.append.take() else { return };
+        let bucket = channel.bucket;
+        if appended.message_ids.len() != append.message_count || appended.message_seqs.len() != append.message_count {
             // The result is unreadable. Repeat the append: the cluster reports stored messages as duplicates.
-            chan.append = Some(append);
-            self.not_appended(index, Code::UnknownOutcome, now, out);
+            channel.append = Some(append);
+            self.on_append_failed(index, Code::UnknownOutcome, now, output);
             return;
         }
-        let (floor, retried) = (append.floor, append.attempts > 1);
-        let mut at = 0_usize;
-        let mut open = 0_u32;
-        let mut open_before = 0_u32;
-        for appending in append.entries {
-            if appending.verdict != Verdict::Store {
-                self.finish(index, appending, now, out);
+        let (cursor_floor, retried) = (append.cursor_floor, append.attempts > 1);
+        let mut position = 0_usize;
+        let mut new_count = 0_u32;
+        let mut retried_count = 0_u32;
+        for decided in append.entries {
+            if decided.verdict != Verdict::Store {
+                self.apply_verdict(index, decided, now, output);
                 continue;
             }
-            let incoming = appending.incoming;
-            let id = appended.message_ids.get(at).copied().unwrap_or_default();
-            let seq = appended.message_seqs.get(at).copied().unwrap_or_default();
-            let duplicate = appended.duplicates.get(at).copied().unwrap_or(false);
-            at += 1;
+            let incoming = decided.incoming;
+            let id = appended.message_ids.get(position).copied().unwrap_or_default();
+            let seq = appended.message_seqs.get(position).copied().unwrap_or_default();
+            let duplicate = appended.duplicates.get(position).copied().unwrap_or(false);
+            position += 1;
             if seq == 0 {
-                self.finish(index, Appending { incoming, verdict: Verdict::NotStored(Code::Importing) }, now, out);
+                self.apply_verdict(index, DecidedMessage { incoming, verdict: Verdict::StoreFailed(Code::Importing) }, now, output);
                 continue;
             }
-            answer(&incoming, Reason::SUCCESS, (id, seq), out);
+            respond(&incoming, Reason::SUCCESS, (id, seq), output);
             if duplicate {
                 self.counts.duplicates += 1;
                 // An earlier attempt of this append stored it and the reply was lost, so it still has to be distributed. Messages that were stored
@@ -176,157 +176,162 @@ impl Channels {
                 if id != incoming.message_id || !retried {
                     continue;
                 }
-                // The journal entry of the earlier attempt has an unknown index above `floor`, so the cursor must not pass `floor` yet.
-                open_before += 1;
-                self.enqueue(index, incoming, seq, appended.timestamp, floor + 1);
+                // The journal entry of the earlier attempt has an unknown index above `cursor_floor`, so the cursor must not pass `cursor_floor` yet.
+                retried_count += 1;
+                self.enqueue_stored(index, incoming, seq, appended.timestamp, cursor_floor + 1);
                 continue;
             }
             self.counts.stored += 1;
-            open += 1;
-            self.enqueue(index, incoming, seq, appended.timestamp, appended.index);
+            new_count += 1;
+            self.enqueue_stored(index, incoming, seq, appended.timestamp, appended.index);
         }
         let tracker = self.buckets.tracker(bucket);
-        tracker.opened(floor + 1, open_before);
-        tracker.opened(appended.index, open);
-        tracker.end(floor);
-        self.buckets.reached(appended.group, appended.index);
+        tracker.add_messages(cursor_floor + 1, retried_count);
+        tracker.add_messages(appended.index, new_count);
+        tracker.end_append(cursor_floor);
+        self.buckets.record_group_index(appended.group, appended.index);
     }
 
     /// Handles a batch that was not stored, or whose outcome is unknown.
-    fn not_appended(&mut self, index: usize, code: Code, now: Now, out: &mut impl Out) {
-        if let Some(append) = self.chans.get_mut(index).and_then(|c| c.append.as_mut()) {
-            append.sent = false;
+    fn on_append_failed(&mut self, index: usize, code: Code, now: Now, output: &mut impl Output) {
+        if let Some(append) = self.channels.get_mut(index).and_then(|channel| channel.append.as_mut()) {
+            append.in_flight = false;
         }
         if code == Code::Fenced {
-            self.fenced(index, now, out);
+            self.on_fenced(index, now, output);
         }
-        let again = self.is_repeated(index, code);
-        let Some(chan) = self.chans.get_mut(index) else { return };
-        let Some(append) = &mut chan.append else { return };
-        append.unknown |= code == Code::UnknownOutcome;
-        if again {
+        let should_retry = self.should_retry(index, code);
+        let Some(channel) = self.channels.get_mut(index) else { return };
+        let Some(append) = &mut channel.append else { return };
+        append.outcome_unknown |= code == Code::UnknownOutcome;
+        if should_retry {
             self.counts.append_retries += 1;
-            let doubled = APPEND_RETRY_MIN_MS << append.attempts.saturating_sub(1).min(8);
-            self.appends.delayed.push((now.mono_ms.saturating_add(doubled.min(APPEND_RETRY_MAX_MS)), index));
+            let backoff_ms = APPEND_RETRY_MIN_MS << append.attempts.saturating_sub(1).min(8);
+            self.appends.retries.push((now.mono_ms.saturating_add(backoff_ms.min(APPEND_RETRY_MAX_MS)), index));
             return;
         }
-        let Some(append) = chan.append.take() else { return };
-        self.release(index, append.floor);
-        for mut appending in append.entries {
-            if appending.verdict == Verdict::Store {
-                appending.verdict = Verdict::NotStored(code);
+        let Some(append) = channel.append.take() else { return };
+        self.release_floor(index, append.cursor_floor);
+        for mut decided in append.entries {
+            if decided.verdict == Verdict::Store {
+                decided.verdict = Verdict::StoreFailed(code);
             }
-            self.finish(index, appending, now, out);
+            self.apply_verdict(index, decided, now, output);
         }
     }
 
-    pub(super) fn release(&mut self, index: usize, floor: u64) {
-        if let Some(chan) = self.chans.get(index) {
-            self.buckets.tracker(chan.bucket).end(floor);
+    pub(super) fn release_floor(&mut self, index: usize, cursor_floor: u64) {
+        if let Some(channel) = self.channels.get(index) {
+            self.buckets.tracker(channel.bucket).end_append(cursor_floor);
         }
     }
 
-    /// Queues appends whose retry is due. Answers clients whose deadline has passed.
-    pub(super) fn repeat_appends(&mut self, now: Now, out: &mut impl Out) {
-        let due: Vec<_> = self.appends.delayed.extract_if(.., |(at, _)| *at <= now.mono_ms).collect();
+    /// Queues appends whose retry is due. Responds to clients whose deadline has passed.
+    pub(super) fn retry_appends(&mut self, now: Now, output: &mut impl Output) {
+        let due: Vec<_> = self.appends.retries.extract_if(.., |(due_ms, _)| *due_ms <= now.mono_ms).collect();
         for (_, index) in due {
-            if self.give_up_late(index, now, out) {
+            if self.expire_append(index, now, output) {
                 continue;
             }
-            if let Some(chan) = self.chans.get_mut(index)
-                && chan.append.is_some()
+            if let Some(channel) = self.channels.get_mut(index)
+                && channel.append.is_some()
             {
-                self.appends.queue(index, chan);
+                self.appends.enqueue(index, channel);
             }
         }
-        let slow: Vec<usize> = self.appends.requests.iter().flat_map(|(_, chans)| chans.iter().copied()).collect();
-        for index in slow {
-            self.give_up_late(index, now, out);
+        let in_flight: Vec<usize> = self.appends.in_flight.iter().flat_map(|(_, indexes)| indexes.iter().copied()).collect();
+        for index in in_flight {
+            self.expire_append(index, now, output);
         }
     }
 
-    /// Answers clients that have waited too long, with reason 15. Returns true if the append was cancelled, which is possible only if none of its
+    /// Responds to clients that have waited too long, with reason 15. Returns true if the append was cancelled, which is possible only if none of its
     /// messages was stored. Its messages are then in the queue again.
-    fn give_up_late(&mut self, index: usize, now: Now, out: &mut impl Out) -> bool {
-        let Some(chan) = self.chans.get_mut(index) else { return false };
-        let Some(append) = &mut chan.append else { return false };
-        let late = |d: &Appending| d.verdict == Verdict::Store && !d.incoming.answered && Self::is_late(&d.incoming, now);
-        if !append.entries.iter().any(late) {
+    fn expire_append(&mut self, index: usize, now: Now, output: &mut impl Output) -> bool {
+        let Some(channel) = self.channels.get_mut(index) else { return false };
+        let Some(append) = &mut channel.append else { return false };
+        let is_overdue =
+            |entry: &DecidedMessage| entry.verdict == Verdict::Store && !entry.incoming.responded && Self::is_expired(&entry.incoming, now);
+        if !append.entries.iter().any(is_overdue) {
             return false;
         }
-        if append.unknown || append.sent {
+        if append.outcome_unknown || append.in_flight {
             // Later messages of the channel still wait for this append, but the client does not.
-            for appending in append.entries.iter_mut().filter(|d| late(d)) {
-                answer(&appending.incoming, Reason::SYSTEM_ERROR, (appending.incoming.message_id, 0), out);
-                appending.incoming.answered = true;
-                self.counts.late += 1;
+            for decided in append.entries.iter_mut().filter(|entry| is_overdue(entry)) {
+                respond(&decided.incoming, Reason::SYSTEM_ERROR, (decided.incoming.message_id, 0), output);
+                decided.incoming.responded = true;
+                self.counts.expired += 1;
             }
             return false;
         }
-        let Some(append) = chan.append.take() else { return false };
-        for mut appending in append.entries.into_iter().rev() {
-            if late(&appending) {
-                appending.verdict = Verdict::Refuse(Reason::SYSTEM_ERROR);
-                self.counts.late += 1;
+        let Some(append) = channel.append.take() else { return false };
+        for mut decided in append.entries.into_iter().rev() {
+            if is_overdue(&decided) {
+                decided.verdict = Verdict::Refuse(Reason::SYSTEM_ERROR);
+                self.counts.expired += 1;
             }
-            chan.appending.push_front(appending);
+            channel.append_queue.push_front(decided);
         }
-        self.release(index, append.floor);
-        self.chans.touch(index);
-        self.move_on(index, now, out);
+        self.release_floor(index, append.cursor_floor);
+        self.channels.mark_dirty(index);
+        self.advance_queue(index, now, output);
         true
     }
 }
 
-/// Answers the client or api that sent a message, unless it has an answer already.
-fn answer(incoming: &Incoming, reason: Reason, stored: (i64, u64), out: &mut impl Out) {
-    answer_with(incoming, reason, Code::Unspecified, stored, out);
+/// Responds to the client or api that sent a message, unless it has a response already.
+fn respond(incoming: &Incoming, reason: Reason, id_and_seq: (i64, u64), output: &mut impl Output) {
+    respond_with_code(incoming, reason, Code::Unspecified, id_and_seq, output);
 }
 
-/// Like [`answer`], with the error of the cluster.
-fn answer_with(incoming: &Incoming, reason: Reason, code: Code, stored: (i64, u64), out: &mut impl Out) {
-    if !incoming.answered {
-        let ack = item::Sendack { message_id: incoming.message_id, stored_id: stored.0, message_seq: stored.1, reason };
-        out.sendack(incoming.conn, &ack, code, incoming.origin);
+/// Like [`respond`], with the error of the cluster.
+fn respond_with_code(incoming: &Incoming, reason: Reason, code: Code, id_and_seq: (i64, u64), output: &mut impl Output) {
+    if !incoming.responded {
+        let ack = item::Sendack { message_id: incoming.message_id, stored_id: id_and_seq.0, message_seq: id_and_seq.1, reason };
+        output.send_sendack(incoming.conn, &ack, code, incoming.origin);
     }
 }
 
 /// Returns the frame of a channel's append and the number of its messages. Repeats an unfinished append, or gathers a new one from the queue.
-fn prepare(chan: &mut Chan, buckets: &mut Buckets, rules: &Rules) -> Option<(Bytes, usize)> {
-    chan.queued = false;
-    if !buckets.moves(chan.bucket) {
+fn prepare_frame(channel: &mut Channel, buckets: &mut Buckets, rules: &Rules) -> Option<(Bytes, usize)> {
+    channel.in_append_queue = false;
+    if !buckets.is_open(channel.bucket) {
         // The channel is queued again when its bucket opens.
         return None;
     }
-    let append = match chan.append.take() {
+    let append = match channel.append.take() {
         Some(append) => append,
-        None => gather(buckets.tracker(chan.bucket).begin(), chan, rules),
+        None => build_batch(buckets.tracker(channel.bucket).begin_append(), channel, rules),
     };
-    let append = chan.append.insert(Append { attempts: append.attempts + 1, sent: true, ..append });
-    Some((append.frame.clone(), append.messages))
+    let append = channel.append.insert(Append { attempts: append.attempts + 1, in_flight: true, ..append });
+    Some((append.frame.clone(), append.message_count))
 }
 
 /// Takes the next batch from a channel's queue, in order and up to the limits. Messages between them that need no append are included, so that
-/// all answers stay in order.
-fn gather(floor: u64, chan: &mut Chan, rules: &Rules) -> Append {
+/// all responses stay in order.
+fn build_batch(cursor_floor: u64, channel: &mut Channel, rules: &Rules) -> Append {
     let mut entries = Vec::new();
-    let mut messages = 0;
+    let mut message_count = 0;
     let mut bytes = 0;
-    while let Some(next) = chan.appending.front() {
+    while let Some(next) = channel.append_queue.front() {
         if next.verdict == Verdict::Store {
             let len = next.incoming.message.len();
-            if messages > 0 && (messages >= rules.batch_messages || bytes + len > rules.batch_bytes) {
+            if message_count > 0 && (message_count >= rules.batch_messages_max || bytes + len > rules.batch_bytes_max) {
                 break;
             }
-            messages += 1;
+            message_count += 1;
             bytes += len;
         }
-        let Some(next) = chan.appending.pop_front() else { break };
+        let Some(next) = channel.append_queue.pop_front() else { break };
         entries.push(next);
     }
-    let mut frame = BytesMut::with_capacity(bytes + messages * 12 + chan.key.id.len() + 16);
-    let stores: Vec<&[u8]> = entries.iter().filter(|d| d.verdict == Verdict::Store).map(|d| &*d.incoming.message).collect();
-    let senders = entries.iter().filter(|d| d.verdict == Verdict::Store).map(|d| (d.incoming.conn, &*d.incoming.named));
-    ChannelBatch::encode_sent(&mut frame, &chan.key.id, chan.key.kind, stores.into_iter(), senders);
-    Append { entries, frame: frame.freeze(), messages, attempts: 0, unknown: false, sent: false, floor }
+    let mut frame = BytesMut::with_capacity(bytes + message_count * 12 + channel.key.id.len() + 16);
+    let to_store: Vec<&[u8]> =
+        entries.iter().filter(|entry| entry.verdict == Verdict::Store).map(|entry| &*entry.incoming.message).collect();
+    let senders = entries
+        .iter()
+        .filter(|entry| entry.verdict == Verdict::Store)
+        .map(|entry| (entry.incoming.conn, &*entry.incoming.sender_channel_id));
+    ChannelBatch::encode_with_senders(&mut frame, &channel.key.id, channel.key.kind, to_store.into_iter(), senders);
+    Append { entries, frame: frame.freeze(), message_count, attempts: 0, outcome_unknown: false, in_flight: false, cursor_floor }
 }

@@ -3,146 +3,146 @@
 use wk_proto::cluster::v1 as pb;
 use wk_types::{BUCKETS, Bucket};
 
-use super::activate::CONSUMER;
-use super::cursor::Tracker;
+use super::activation::CONSUMER;
+use super::cursor::CursorTracker;
 use crate::limits::CURSOR_LAG_MAX;
 
 #[derive(Debug, Default)]
-struct State {
+struct BucketState {
     /// This worker owns the bucket.
     owned: bool,
     /// Its cursor is stored and its journal was read, so its messages are processed. INVARIANT: only an owned bucket is open.
     open: bool,
-    /// Number of the activation (an attempt to take buckets over) that may open this bucket.
-    activation: u64,
-    tracker: Tracker,
+    /// Id of the activation (an attempt to take buckets over) that may open this bucket.
+    activation_id: u64,
+    tracker: CursorTracker,
 }
 
 #[derive(Debug)]
 pub struct Buckets {
     /// INVARIANT: one entry for each [`Bucket`].
-    all: Box<[State]>,
+    states: Box<[BucketState]>,
     /// A node table has been received.
-    known: bool,
+    has_table: bool,
     /// Number of activations so far.
-    activations: u64,
+    last_activation_id: u64,
     /// Number of channel groups; 0: not known yet.
-    groups: u32,
+    group_count: u32,
     /// Highest journal index seen, by group.
-    group_seen: Vec<u64>,
+    group_max_index: Vec<u64>,
 }
 
 impl Default for Buckets {
     fn default() -> Self {
-        let all = (0..BUCKETS).map(|_| State::default()).collect();
-        Self { all, known: false, activations: 0, groups: 0, group_seen: Vec::new() }
+        let states = (0..BUCKETS).map(|_| BucketState::default()).collect();
+        Self { states, has_table: false, last_activation_id: 0, group_count: 0, group_max_index: Vec::new() }
     }
 }
 
 impl Buckets {
-    fn of(&mut self, bucket: Bucket) -> &mut State {
-        &mut self.all[usize::from(bucket.index())]
+    fn state_mut(&mut self, bucket: Bucket) -> &mut BucketState {
+        &mut self.states[usize::from(bucket.index())]
     }
 
     /// Cursor of a bucket.
-    pub fn tracker(&mut self, bucket: Bucket) -> &mut Tracker {
-        &mut self.of(bucket).tracker
+    pub fn tracker(&mut self, bucket: Bucket) -> &mut CursorTracker {
+        &mut self.state_mut(bucket).tracker
     }
 
     /// True when messages of a bucket are processed.
-    pub fn moves(&self, bucket: Bucket) -> bool {
-        self.all[usize::from(bucket.index())].open
+    pub fn is_open(&self, bucket: Bucket) -> bool {
+        self.states[usize::from(bucket.index())].open
     }
 
     /// True when this worker owns a bucket.
-    pub fn is_ours(&self, bucket: Bucket) -> bool {
-        self.all[usize::from(bucket.index())].owned
+    pub fn is_owned(&self, bucket: Bucket) -> bool {
+        self.states[usize::from(bucket.index())].owned
     }
 
     /// True once every owned bucket is open. A worker may own none yet.
-    pub fn are_open(&self) -> bool {
-        self.known && self.all.iter().all(|state| state.open || !state.owned)
+    pub fn are_all_open(&self) -> bool {
+        self.has_table && self.states.iter().all(|state| state.open || !state.owned)
     }
 
     /// Sets the owned buckets. Returns those that are new.
-    pub fn share(&mut self, owned: impl Fn(Bucket) -> bool) -> Vec<u16> {
-        self.known = true;
+    pub fn set_owned(&mut self, owns: impl Fn(Bucket) -> bool) -> Vec<u16> {
+        self.has_table = true;
         let mut gained = Vec::new();
-        for (bucket, state) in Bucket::all().zip(&mut self.all) {
-            let now = owned(bucket);
-            if now && !state.owned {
+        for (bucket, state) in Bucket::all().zip(&mut self.states) {
+            let is_owned = owns(bucket);
+            if is_owned && !state.owned {
                 gained.push(bucket.index());
             }
-            state.open &= now;
-            state.owned = now;
+            state.open &= is_owned;
+            state.owned = is_owned;
         }
         gained
     }
 
-    /// Begins to take over these buckets. Returns the number of this activation. The buckets stay closed until [`Buckets::open`] is called with this
-    /// number.
+    /// Begins to activate these buckets. Returns the id of this activation. The buckets stay closed until [`Buckets::open`] is called with this
+    /// id.
     pub fn activate(&mut self, buckets: &[u16]) -> u64 {
-        self.activations += 1;
+        self.last_activation_id += 1;
         for bucket in buckets.iter().filter_map(|bucket| Bucket::from_index(*bucket)) {
-            let activation = self.activations;
-            let state = self.of(bucket);
-            (state.open, state.activation) = (false, activation);
+            let activation_id = self.last_activation_id;
+            let state = self.state_mut(bucket);
+            (state.open, state.activation_id) = (false, activation_id);
         }
-        self.activations
+        self.last_activation_id
     }
 
-    /// Cursor of a bucket, if this activation is still taking it over.
-    pub fn taken_over(&mut self, bucket: Bucket, activation: u64) -> Option<&mut Tracker> {
-        Some(self.of(bucket)).filter(|state| state.activation == activation && !state.open).map(|state| &mut state.tracker)
+    /// Cursor of a bucket, if this activation is still in progress for it.
+    pub fn activating_tracker(&mut self, bucket: Bucket, activation_id: u64) -> Option<&mut CursorTracker> {
+        Some(self.state_mut(bucket)).filter(|state| state.activation_id == activation_id && !state.open).map(|state| &mut state.tracker)
     }
 
     /// Sets the cursors of gained buckets to their stored positions, from which distribution continues.
-    pub fn started(&mut self, activation: u64, groups: u32, starts: &[(u16, u64)]) {
-        self.groups = groups;
-        self.group_seen.resize(usize::try_from(groups).unwrap_or(0), 0);
-        for (bucket, index) in starts {
-            if let Some(tracker) = Bucket::from_index(*bucket).and_then(|bucket| self.taken_over(bucket, activation)) {
+    pub fn restart_cursors(&mut self, activation_id: u64, group_count: u32, start_indexes: &[(u16, u64)]) {
+        self.group_count = group_count;
+        self.group_max_index.resize(usize::try_from(group_count).unwrap_or(0), 0);
+        for (bucket, index) in start_indexes {
+            if let Some(tracker) = Bucket::from_index(*bucket).and_then(|bucket| self.activating_tracker(bucket, activation_id)) {
                 tracker.restart(*index);
             }
         }
     }
 
     /// Opens buckets whose journals have been read, if this worker still owns them.
-    pub fn open(&mut self, activation: u64, buckets: &[u16]) {
+    pub fn open(&mut self, activation_id: u64, buckets: &[u16]) {
         for bucket in buckets.iter().filter_map(|bucket| Bucket::from_index(*bucket)) {
-            let state = self.of(bucket);
-            state.open |= state.owned && state.activation == activation;
+            let state = self.state_mut(bucket);
+            state.open |= state.owned && state.activation_id == activation_id;
         }
     }
 
     /// Closes a bucket: its messages wait. Returns false if it was closed already.
     pub fn close(&mut self, bucket: Bucket) -> bool {
-        std::mem::take(&mut self.of(bucket).open)
+        std::mem::take(&mut self.state_mut(bucket).open)
     }
 
-    /// Notes that the journal of a group has reached this index.
-    pub fn reached(&mut self, group: u32, index: u64) {
-        if let Some(seen) = usize::try_from(group).ok().and_then(|g| self.group_seen.get_mut(g)) {
-            *seen = (*seen).max(index);
+    /// Records that the journal of a group has reached this index.
+    pub fn record_group_index(&mut self, group: u32, index: u64) {
+        if let Some(max_index) = usize::try_from(group).ok().and_then(|group_index| self.group_max_index.get_mut(group_index)) {
+            *max_index = (*max_index).max(index);
         }
     }
 
-    /// Returns cursors to save now. Call [`Buckets::cursors_saved`] when they are stored. The cursor of an idle bucket is advanced to the latest
-    /// index of its group if it lags by more than [`CURSOR_LAG_MAX`], or if `all` is true.
-    pub fn unsaved_cursors(&mut self, all: bool) -> Vec<pb::Cursor> {
-        if self.groups == 0 {
+    /// Returns cursors to save now. Call [`Buckets::mark_cursors_saved`] when they are stored. The cursor of an idle bucket is advanced to the latest
+    /// index of its group if it lags by more than [`CURSOR_LAG_MAX`], or if `include_idle` is true.
+    pub fn unsaved_cursors(&mut self, include_idle: bool) -> Vec<pb::Cursor> {
+        if self.group_count == 0 {
             return Vec::new();
         }
-        let (groups, group_seen) = (self.groups, &self.group_seen);
+        let (group_count, group_max_index) = (self.group_count, &self.group_max_index);
         let mut cursors = Vec::new();
-        for (bucket, state) in (0_u32..).zip(&mut self.all) {
+        for (bucket, state) in (0_u32..).zip(&mut self.states) {
             if !state.open {
                 continue;
             }
-            let group = bucket % groups;
-            let seen = usize::try_from(group).ok().and_then(|g| group_seen.get(g)).copied().unwrap_or(0);
-            if all || seen > state.tracker.cursor().saturating_add(CURSOR_LAG_MAX) {
-                state.tracker.catch_up(seen);
+            let group = bucket % group_count;
+            let max_index = usize::try_from(group).ok().and_then(|group_index| group_max_index.get(group_index)).copied().unwrap_or(0);
+            if include_idle || max_index > state.tracker.cursor().saturating_add(CURSOR_LAG_MAX) {
+                state.tracker.catch_up(max_index);
             }
             if let Some(index) = state.tracker.unsaved() {
                 cursors.push(pb::Cursor { consumer: CONSUMER.to_owned(), group, bucket, index, remove: false });
@@ -151,18 +151,18 @@ impl Buckets {
         cursors
     }
 
-    /// Notes that the cluster has stored these cursors.
-    pub fn cursors_saved(&mut self, cursors: &[pb::Cursor]) {
+    /// Records that the cluster has stored these cursors.
+    pub fn mark_cursors_saved(&mut self, cursors: &[pb::Cursor]) {
         for cursor in cursors {
-            if let Some(state) = usize::try_from(cursor.bucket).ok().and_then(|b| self.all.get_mut(b)) {
-                state.tracker.saved(cursor.index);
+            if let Some(state) = usize::try_from(cursor.bucket).ok().and_then(|bucket_index| self.states.get_mut(bucket_index)) {
+                state.tracker.saved_up_to(cursor.index);
             }
         }
     }
 
-    /// True when all messages of owned buckets that match `moving` are distributed, and the cursors are stored.
-    pub fn have_let_go(&self, moving: impl Fn(Bucket) -> bool) -> bool {
-        let busy = |state: &State| !state.open || !state.tracker.is_idle() || state.tracker.unsaved().is_some();
-        !Bucket::all().zip(&self.all).any(|(bucket, state)| state.owned && moving(bucket) && busy(state))
+    /// True when all messages of owned buckets that match `is_moving` are distributed, and the cursors are stored.
+    pub fn can_release(&self, is_moving: impl Fn(Bucket) -> bool) -> bool {
+        let is_busy = |state: &BucketState| !state.open || !state.tracker.is_idle() || state.tracker.unsaved().is_some();
+        !Bucket::all().zip(&self.states).any(|(bucket, state)| state.owned && is_moving(bucket) && is_busy(state))
     }
 }

@@ -7,63 +7,63 @@ use futures_util::future::BoxFuture;
 use tokio::time::timeout;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Code;
-use wk_rpc::{CallError, ClusterData, TableWatch};
+use wk_rpc::{CallError, ClusterDataClient, TableWatch};
 use wk_types::InstanceName;
 
-use super::activate::Activation;
-use super::pool::Ask;
-use super::stream::complete::{self, Ending, Grown};
-use super::stream::store::{self, Stored};
-use crate::conversations::cluster::members;
+use super::activation::Activation;
+use super::pool::Control;
+use super::stream::completion::{self, CompletedMessage, StreamEnd};
+use super::stream::store::{self, StoredStream};
+use crate::conversations::cluster::read_members;
 use crate::fault::Bug;
 use crate::inbox::Inbox;
-use crate::limits::{APPEND_ATTEMPT, CONVERSATIONS_ATTEMPT};
+use crate::limits::{APPEND_TIMEOUT, CONVERSATIONS_TIMEOUT};
 
 /// Call to the cluster.
 #[derive(Debug)]
 pub enum Call {
-    /// Number of a lookup, and its queries.
+    /// Id of a lookup, and its queries.
     Lookup(usize, Vec<pb::Query>),
     /// Index and epoch of a channel, and the key of its member list.
-    Members(usize, u32, pb::ListKey),
+    LoadMembers(usize, u32, pb::ListKey),
     /// Read of the list of system accounts.
-    SystemUids,
-    /// Number of an append request, its number of channels, and their batches.
+    LoadSystemUids,
+    /// Id of an append request, its number of channels, and their batches.
     Append(usize, u32, Bytes),
-    /// Number of a request, and commands that create conversations for first messages.
-    Conversations(usize, Vec<pb::Command>),
-    /// Number of an activation, and buckets that this worker has gained.
+    /// Id of a request, and commands that create conversations for first messages.
+    CreateConversations(usize, Vec<pb::Command>),
+    /// Id of an activation, and buckets that this worker has gained.
     Activate(u64, Vec<u16>),
     /// Cursors to save.
-    Save(Vec<pb::Cursor>),
+    SaveCursors(Vec<pb::Cursor>),
     /// Streams to read, each with its index in memory.
     LoadStreams(Vec<(usize, pb::EventsOf)>),
     /// Index of a stream in memory, and the text for its message.
-    CompleteMessage(usize, Ending),
-    /// Number of a request, and commands that save streams.
+    CompleteMessage(usize, StreamEnd),
+    /// Id of a request, and commands that save streams.
     SaveStreams(usize, Vec<pb::Command>),
 }
 
-/// Answer to a [`Call`].
+/// Response to a [`Call`].
 #[derive(Debug)]
 pub enum Reply {
-    /// Number and answers; `None`: the whole lookup failed.
+    /// Id and responses; `None`: the whole lookup failed.
     Lookup(usize, Option<Vec<pb::Answer>>),
     /// Index and epoch of a channel, and its members; `None`: they cannot be read.
     Members(usize, u32, Option<Vec<String>>),
     /// System accounts; `None`: they cannot be read.
     SystemUids(Option<Vec<String>>),
-    /// Number of the request, and the reply or an error.
+    /// Id of the request, and the reply or an error.
     Append(usize, Result<pb::AppendReply, Code>),
-    /// Number of the request, and whether the conversations exist now.
-    Conversations(usize, bool),
+    /// Id of the request, and whether the conversations exist now.
+    ConversationsCreated(usize, bool),
     /// The cursors, and whether they are saved.
-    Saved(Vec<pb::Cursor>, bool),
+    CursorsSaved(Vec<pb::Cursor>, bool),
     /// Indexes of streams, and their stored state; `None`: it cannot be read.
-    Streams(Vec<usize>, Option<Vec<Stored>>),
+    StreamsLoaded(Vec<usize>, Option<Vec<StoredStream>>),
     /// Index of a stream, and the result of [`complete`](complete::complete).
-    MessageCompleted(usize, Result<Option<Grown>, Code>),
-    /// Number of the request, and the error if the streams are not saved.
+    MessageCompleted(usize, Result<Option<CompletedMessage>, Code>),
+    /// Id of the request, and the error if the streams are not saved.
     StreamsSaved(usize, Result<(), Code>),
     /// An activation has ended. It reported its steps through the inbox.
     Activated,
@@ -71,89 +71,98 @@ pub enum Reply {
 
 /// Clients and identity that the calls need.
 #[derive(Debug, Clone)]
-pub struct Caller {
-    pub me: InstanceName,
+pub struct ClusterCaller {
+    pub instance: InstanceName,
     /// Client for log, rows and journal.
-    pub cluster: ClusterData,
+    pub cluster: ClusterDataClient,
     pub table: TableWatch,
     /// Inbox of the pool.
-    pub inbox: Arc<Inbox<Ask>>,
+    pub inbox: Arc<Inbox<Control>>,
     /// Fixed bug that a test has enabled again.
     pub bug: Option<Bug>,
 }
 
-impl Caller {
+impl ClusterCaller {
     /// Starts a call with this owner identity. The cluster refuses older owners of a bucket.
-    pub(super) fn make(&self, call: Call, owner: pb::Owner) -> BoxFuture<'static, Reply> {
+    pub(super) fn start(&self, call: Call, owner: pb::Owner) -> BoxFuture<'static, Reply> {
         let cluster = self.cluster.clone();
         match call {
-            Call::Lookup(load, queries) => Box::pin(async move {
-                let answers = cluster.lookup(queries).await;
-                Reply::Lookup(load, answers.inspect_err(|err| tracing::debug!(%err, "lookup failed and will be retried")).ok())
+            Call::Lookup(request_id, queries) => Box::pin(async move {
+                let responses = cluster.lookup(queries).await;
+                Reply::Lookup(request_id, responses.inspect_err(|err| tracing::debug!(%err, "lookup failed and will be retried")).ok())
             }),
-            Call::Members(chan, epoch, list) => Box::pin(async move { Reply::Members(chan, epoch, known(members(&cluster, list).await)) }),
-            Call::SystemUids => Box::pin(async move {
+            Call::LoadMembers(channel_index, epoch, list) => {
+                Box::pin(async move { Reply::Members(channel_index, epoch, members_or_retry(read_members(&cluster, list).await)) })
+            }
+            Call::LoadSystemUids => Box::pin(async move {
                 let channel = pb::ChannelRef { id: String::new(), r#type: 0 };
                 let list = pb::ListKey { list: pb::List::SystemUids.into(), channel: Some(channel) };
-                let uids = members(&cluster, list).await;
+                let uids = read_members(&cluster, list).await;
                 Reply::SystemUids(uids.inspect_err(|err| tracing::debug!(%err, "system accounts cannot be read")).ok())
             }),
-            Call::Append(request, channels, batches) => {
-                let append = pb::AppendRequest { channels, batches, owner: Some(owner) };
+            Call::Append(request_id, channel_count, batches) => {
+                let append = pb::AppendRequest { channels: channel_count, batches, owner: Some(owner) };
                 Box::pin(async move {
-                    let reply = cluster.append(append, APPEND_ATTEMPT).await;
-                    Reply::Append(request, reply.inspect_err(|err| tracing::debug!(%err, "append failed")).map_err(|err| code(&err)))
+                    let reply = cluster.append(append, APPEND_TIMEOUT).await;
+                    Reply::Append(
+                        request_id,
+                        reply.inspect_err(|err| tracing::debug!(%err, "append failed")).map_err(|err| error_code(&err)),
+                    )
                 })
             }
-            Call::Conversations(request, changes) => Box::pin(async move {
-                let made = timeout(CONVERSATIONS_ATTEMPT, make_all(&cluster, changes)).await.unwrap_or(Err(CallError::UnknownOutcome));
-                if let Err(err) = &made {
+            Call::CreateConversations(request_id, changes) => Box::pin(async move {
+                let created =
+                    timeout(CONVERSATIONS_TIMEOUT, propose_all(&cluster, changes)).await.unwrap_or(Err(CallError::UnknownOutcome));
+                if let Err(err) = &created {
                     tracing::debug!(%err, "conversations could not be created");
                 }
-                Reply::Conversations(request, made.is_ok())
+                Reply::ConversationsCreated(request_id, created.is_ok())
             }),
-            Call::Activate(number, buckets) => {
+            Call::Activate(activation_id, buckets) => {
                 let (inbox, table) = (Arc::clone(&self.inbox), self.table.clone());
-                let activation = Activation { number, cluster, inbox, table, me: self.me, owner, bug: self.bug };
+                let activation = Activation { id: activation_id, cluster, inbox, table, instance: self.instance, owner, bug: self.bug };
                 Box::pin(async move {
                     activation.run(buckets).await;
                     Reply::Activated
                 })
             }
-            Call::Save(cursors) => Box::pin(async move {
+            Call::SaveCursors(cursors) => Box::pin(async move {
                 let saved = cluster.save_cursors(cursors.clone()).await;
                 if let Err(err) = &saved {
                     tracing::debug!(%err, "cursors are not saved, the next save tries again");
                 }
-                Reply::Saved(cursors, saved.is_ok())
+                Reply::CursorsSaved(cursors, saved.is_ok())
             }),
             Call::LoadStreams(streams) => Box::pin(async move {
-                let (places, streams) = streams.into_iter().unzip();
-                let stored = store::load(&cluster, streams).await;
-                Reply::Streams(places, stored.inspect_err(|err| tracing::debug!(%err, "streams cannot be read, it is tried again")).ok())
+                let (indexes, streams) = streams.into_iter().unzip();
+                let stored = store::request_id(&cluster, streams).await;
+                Reply::StreamsLoaded(
+                    indexes,
+                    stored.inspect_err(|err| tracing::debug!(%err, "streams cannot be read, it is tried again")).ok(),
+                )
             }),
-            Call::CompleteMessage(stream, ending) => Box::pin(async move {
-                let completed = complete::complete(&cluster, &ending).await;
+            Call::CompleteMessage(stream, stream_end) => Box::pin(async move {
+                let completed = completion::complete_message(&cluster, &stream_end).await;
                 let completed = completed.inspect_err(|err| tracing::debug!(%err, "message of a stream has no text yet"));
-                Reply::MessageCompleted(stream, completed.map_err(|err| code(&err)))
+                Reply::MessageCompleted(stream, completed.map_err(|err| error_code(&err)))
             }),
-            Call::SaveStreams(request, commands) => Box::pin(async move {
+            Call::SaveStreams(request_id, commands) => Box::pin(async move {
                 let saved = cluster.propose(commands).await.inspect_err(|err| tracing::debug!(%err, "streams are not saved"));
-                Reply::StreamsSaved(request, saved.map(drop).map_err(|err| code(&err)))
+                Reply::StreamsSaved(request_id, saved.map(drop).map_err(|err| error_code(&err)))
             }),
         }
     }
 }
 
 /// Proposes changes that do not depend on each other. Skips those that the cluster refuses permanently.
-async fn make_all(cluster: &ClusterData, changes: Vec<pb::Command>) -> Result<(), CallError> {
-    let mut parts = vec![changes];
-    while let Some(mut part) = parts.pop() {
-        match cluster.propose(part.clone()).await {
+async fn propose_all(cluster: &ClusterDataClient, changes: Vec<pb::Command>) -> Result<(), CallError> {
+    let mut batches = vec![changes];
+    while let Some(mut batch) = batches.pop() {
+        match cluster.propose(batch.clone()).await {
             // One bad change makes the cluster refuse the whole batch, so halve it.
-            Err(err) if is_refused(&err) && part.len() > 1 => {
-                let half = part.split_off(part.len() / 2);
-                parts.extend([half, part]);
+            Err(err) if is_refused(&err) && batch.len() > 1 => {
+                let second_half = batch.split_off(batch.len() / 2);
+                batches.extend([second_half, batch]);
             }
             Err(err) if !is_refused(&err) => return Err(err),
             _ => {}
@@ -168,7 +177,7 @@ fn is_refused(err: &CallError) -> bool {
 }
 
 /// Members of a channel; `None` if they cannot be read now. If the cluster refuses the channel id as invalid, the channel has no members.
-fn known(members: Result<Vec<String>, CallError>) -> Option<Vec<String>> {
+fn members_or_retry(members: Result<Vec<String>, CallError>) -> Option<Vec<String>> {
     match members {
         Err(err) if is_refused(&err) => Some(Vec::new()),
         members => members.inspect_err(|err| tracing::debug!(%err, "members cannot be read")).ok(),
@@ -176,7 +185,7 @@ fn known(members: Result<Vec<String>, CallError>) -> Option<Vec<String>> {
 }
 
 /// Error code of a failed append. An unreadable reply counts as an unknown outcome: the messages may be stored.
-fn code(err: &CallError) -> Code {
+fn error_code(err: &CallError) -> Code {
     match err {
         CallError::Mismatch => Code::UnknownOutcome,
         other => other.code(),
@@ -188,11 +197,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_wait_only_for_members_that_can_be_read_later() {
+    fn only_transient_member_errors_are_retried() {
         let refused = |code| CallError::from(pb::Error { code: i32::from(code), ..pb::Error::default() });
         // The backend may send to `____cmd`, a command log without a channel.
-        assert_eq!(known(Err(refused(Code::Rejected))), Some(Vec::new()));
-        assert_eq!(known(Err(refused(Code::NotReady))), None);
-        assert_eq!(known(Err(CallError::NotSent)), None);
+        assert_eq!(members_or_retry(Err(refused(Code::Rejected))), Some(Vec::new()));
+        assert_eq!(members_or_retry(Err(refused(Code::NotReady))), None);
+        assert_eq!(members_or_retry(Err(CallError::NotSent)), None);
     }
 }

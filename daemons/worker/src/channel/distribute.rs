@@ -6,380 +6,423 @@ use std::sync::Arc;
 
 use slab::Slab;
 use wk_link::item::{self, Body as _, Receivers};
-use wk_link::record::{Message, Stored as Row, encode_message};
-use wk_link::sender::Lost;
+use wk_link::record::{Message, StoredMessage as Row, encode_message};
+use wk_link::sender::LostItem;
 use wk_link::{Keep, Kind};
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::Table;
-use wk_types::channel::{Source, base_id, source};
-use wk_types::{Bucket, ChannelType, ConnId, Daemon, Place, Pool, Reason};
+use wk_types::channel::{Recipients, base_id, recipients};
+use wk_types::{Bucket, ChannelType, ConnId, Daemon, Pool, ProcessAddr, Reason};
 
-use super::cache::{Answer, Chan, Distributing, Incoming, Since, TagState};
-use super::handle::{Channels, Counts, Out, Sizes};
-use super::stream::complete::grows;
-use super::tag::{Owners, Tag};
+use super::handler::{ChannelWorker, Counts, Output, Sizes};
+use super::state::{Channel, DeferredAck, Incoming, MemberDelta, OutgoingMessage, TagState};
+use super::stream::completion::is_streaming_message;
+use super::tag::{PushOwners, Tag};
 use crate::fault::Bug;
-use crate::limits::{EDIT_NAMED_MEMBERS_MAX, UNDISTRIBUTED_BYTES_MAX};
+use crate::limits::{EDIT_NOTICE_ID_MEMBERS_MAX, UNDISTRIBUTED_BYTES_MAX};
 use crate::origin::{Now, Origin};
 
 /// Delivers of one message that are in flight.
 #[derive(Debug)]
-struct Delivers {
+struct InFlightMessage {
     bucket: Bucket,
     /// Journal index; 0: no cursor waits for the message.
-    index: u64,
-    /// [`super::cursor::Tracker::life`] of this cursor.
-    life: u32,
+    journal_index: u64,
+    /// [`super::cursor::CursorTracker::generation`] of this cursor.
+    cursor_generation: u32,
     /// Delivers that are not settled, plus one while they are being sent.
-    open: u32,
+    unsettled: u32,
     /// Number of open Delivers whose push worker is permanently gone. They wait until their receivers have an owner again.
-    back: u32,
-    /// Answer to an unstored message, sent when all Delivers are settled.
-    answer: Option<(Answer, ConnId)>,
+    lost: u32,
+    /// Response to an unstored message, sent when all Delivers are settled.
+    deferred_ack: Option<(DeferredAck, ConnId)>,
     /// Item to settle when all Delivers are settled.
-    settles: Option<Origin>,
+    item_to_settle: Option<Origin>,
 }
 
 /// Top bit of a token, set for every Deliver. A token without this bit encodes an [`Origin`].
-const DELIVERS: u64 = 1 << 63;
+const DELIVER_TOKEN_BIT: u64 = 1 << 63;
 
 /// State of the distribution to push workers.
 #[derive(Debug, Default)]
 pub struct Distribution {
-    owners: Owners,
+    owners: PushOwners,
     /// Receivers are moving between push workers, so distribution is paused.
-    receivers_move: bool,
+    receivers_moving: bool,
     /// Channels that wait until distribution continues, in order.
     blocked: VecDeque<usize>,
     /// Messages with Delivers in flight.
-    delivering: Slab<Delivers>,
+    in_flight: Slab<InFlightMessage>,
     /// Delivers that were returned because their push worker is permanently gone, in order.
-    back: Vec<Lost>,
+    lost_delivers: Vec<LostItem>,
     /// Push workers that own receivers but have no process.
-    missing: BTreeSet<Place>,
+    missing_workers: BTreeSet<ProcessAddr>,
     /// Bytes of messages that wait for distribution.
     undistributed_bytes: usize,
 }
 
 impl Distribution {
     /// Applies the push workers of a node table. Returns the channels that can continue because owners of receivers have changed.
-    pub(super) fn table(&mut self, table: &Table) -> VecDeque<usize> {
+    pub(super) fn on_table(&mut self, table: &Table) -> VecDeque<usize> {
         let push = Daemon::Worker(Pool::Push);
-        self.receivers_move = table.is_moving(push);
-        self.missing = table.owners(push).filter_map(|[owner, _]| owner).filter(|owner| table.row(push, *owner).is_none()).collect();
-        if self.owners.set(table) { std::mem::take(&mut self.blocked) } else { VecDeque::new() }
+        self.receivers_moving = table.is_moving(push);
+        self.missing_workers =
+            table.owners(push).filter_map(|[owner, _]| owner).filter(|owner| table.row(push, *owner).is_none()).collect();
+        if self.owners.update(table) { std::mem::take(&mut self.blocked) } else { VecDeque::new() }
     }
 
-    fn stands_still(&self, out: &impl Out) -> bool {
-        self.owners.version == 0 || self.receivers_move || out.congested()
+    fn is_paused(&self, output: &impl Output) -> bool {
+        self.owners.version == 0 || self.receivers_moving || output.is_congested()
     }
 
     /// True while more messages may be queued for distribution.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.undistributed_bytes <= UNDISTRIBUTED_BYTES_MAX
     }
 
-    /// Sizes for metrics; `channels` is the number of channels in memory.
-    pub(super) fn sizes(&self, channels: usize) -> Sizes {
-        Sizes { channels, delivering: self.delivering.len(), undistributed_bytes: self.undistributed_bytes }
+    /// Sizes for metrics; `channel_count` is the number of channels in memory.
+    pub(super) fn sizes(&self, channel_count: usize) -> Sizes {
+        Sizes { channels: channel_count, delivering: self.in_flight.len(), undistributed_bytes: self.undistributed_bytes }
     }
 
-    /// True while Delivers in flight block a move of receivers to other push workers. `owed` is the number of Delivers that no push worker has
+    /// True while Delivers in flight block a move of receivers to other push workers. `unsettled` is the number of Delivers that no push worker has
     /// settled. Returned Delivers do not count, because they wait for the move itself.
-    pub(super) fn keeps_receivers(&self, owed: usize) -> bool {
-        self.receivers_move && (owed > 0 || self.delivering.iter().any(|(_, delivers)| delivers.open > delivers.back))
+    pub(super) fn blocks_receiver_move(&self, unsettled: usize) -> bool {
+        self.receivers_moving && (unsettled > 0 || self.in_flight.iter().any(|(_, message)| message.unsettled > message.lost))
     }
 
     /// True when a message of one of these buckets has Delivers in flight.
-    pub(super) fn is_delivering(&self, of: impl Fn(Bucket) -> bool) -> bool {
-        self.delivering.iter().any(|(_, delivers)| of(delivers.bucket))
+    pub(super) fn is_delivering(&self, is_match: impl Fn(Bucket) -> bool) -> bool {
+        self.in_flight.iter().any(|(_, message)| is_match(message.bucket))
     }
 }
 
-impl Channels {
+impl ChannelWorker {
     /// Adds a stored message to the distribution queue of its channel.
-    pub(super) fn enqueue(&mut self, chan: usize, incoming: Incoming, seq: u64, timestamp_s: i64, index: u64) {
-        let Incoming { message, conn, named, .. } = incoming;
-        let life = self.chans.get(chan).map_or(0, |c| self.buckets.tracker(c.bucket).life());
-        self.push(chan, Distributing { seq, timestamp_s, sender_conn: conn, named, index, life, ..Distributing::new(message) });
+    pub(super) fn enqueue_stored(&mut self, channel_index: usize, incoming: Incoming, seq: u64, timestamp_s: i64, journal_index: u64) {
+        let Incoming { message, conn, sender_channel_id, .. } = incoming;
+        let cursor_generation = self.channels.get(channel_index).map_or(0, |channel| self.buckets.tracker(channel.bucket).generation());
+        self.enqueue(
+            channel_index,
+            OutgoingMessage {
+                seq,
+                timestamp_s,
+                sender_conn: conn,
+                sender_channel_id,
+                journal_index,
+                cursor_generation,
+                ..OutgoingMessage::new(message)
+            },
+        );
     }
 
     /// Adds an unstored message to the distribution queue of its channel.
-    pub(super) fn enqueue_unstored(&mut self, chan: usize, incoming: Incoming, now: Now) {
-        let answer = Some(Answer { origin: incoming.origin, message_id: incoming.message_id });
-        let Incoming { message, conn, named, receivers, .. } = incoming;
+    pub(super) fn enqueue_unstored(&mut self, channel_index: usize, incoming: Incoming, now: Now) {
+        let deferred_ack = Some(DeferredAck { origin: incoming.origin, message_id: incoming.message_id });
+        let Incoming { message, conn, sender_channel_id, receivers, .. } = incoming;
         let timestamp_s = now.unix_ms / 1000;
-        self.push(chan, Distributing { timestamp_s, sender_conn: conn, named, receivers, answer, ..Distributing::new(message) });
+        self.enqueue(
+            channel_index,
+            OutgoingMessage { timestamp_s, sender_conn: conn, sender_channel_id, receivers, deferred_ack, ..OutgoingMessage::new(message) },
+        );
     }
 
-    pub(super) fn push(&mut self, index: usize, distributing: Distributing) {
-        if let Some(chan) = self.chans.touch(index) {
-            self.distribution.undistributed_bytes += distributing.message.len();
-            chan.distributing.push_back(distributing);
+    pub(super) fn enqueue(&mut self, index: usize, outgoing: OutgoingMessage) {
+        if let Some(channel) = self.channels.mark_dirty(index) {
+            self.distribution.undistributed_bytes += outgoing.message.len();
+            channel.outgoing.push_back(outgoing);
         }
     }
 
     /// Distributes the messages of a journal entry again, because their Delivers were not settled before this worker took the bucket over. For
     /// messages that come from a backup, only missing conversations are created.
     pub fn replay(&mut self, entry: &pb::JournalEntry, now: Now) {
-        let Some(channel) = &entry.channel else { return };
-        let kind = wk_types::ChannelType(u8::try_from(channel.r#type).unwrap_or(0));
-        let index = self.chans.place(&channel.id, kind, now.mono_ms);
-        let Some(bucket) = self.chans.get(index).map(|c| c.bucket) else { return };
-        if entry.index <= self.buckets.tracker(bucket).cursor() || self.buckets.moves(bucket) {
+        let Some(channel_ref) = &entry.channel else { return };
+        let kind = wk_types::ChannelType(u8::try_from(channel_ref.r#type).unwrap_or(0));
+        let index = self.channels.get_or_insert(&channel_ref.id, kind, now.mono_ms);
+        let Some(bucket) = self.channels.get(index).map(|state| state.bucket) else { return };
+        if entry.index <= self.buckets.tracker(bucket).cursor() || self.buckets.is_open(bucket) {
             return;
         }
         let Ok(rows) = Row::read_all(&entry.records) else {
-            self.counts.broken += 1;
+            self.counts.malformed += 1;
             return;
         };
         let tracker = self.buckets.tracker(bucket);
-        tracker.opened(entry.index, u32::try_from(rows.len()).unwrap_or(u32::MAX));
+        tracker.add_messages(entry.index, u32::try_from(rows.len()).unwrap_or(u32::MAX));
         self.counts.replayed += u64::try_from(rows.len()).unwrap_or(0);
-        let life = tracker.life();
+        let cursor_generation = tracker.generation();
         let senders = entry.senders.iter().map(|conn| ConnId(*conn)).chain(std::iter::repeat(ConnId::NONE));
-        let names = entry.named.iter().map(String::as_str).chain(std::iter::repeat(""));
-        for ((row, sender_conn), named) in rows.into_iter().zip(senders).zip(names) {
-            let (message, named) = (encode_message(&row.message), named.into());
+        let sender_channel_ids = entry.named.iter().map(String::as_str).chain(std::iter::repeat(""));
+        for ((row, sender_conn), sender_channel_id) in rows.into_iter().zip(senders).zip(sender_channel_ids) {
+            let (message, sender_channel_id) = (encode_message(&row.message), sender_channel_id.into());
             let (seq, timestamp_s) = (row.message_seq, row.timestamp_s);
             // A message that was delivered before the backup gets no receivers. It is still queued, because its conversations may be missing.
             let receivers = entry.delivered.then(Box::default);
-            let distributing =
-                Distributing { seq, timestamp_s, sender_conn, named, receivers, index: entry.index, life, ..Distributing::new(message) };
-            self.push(index, Distributing { edited: row.edited.is_some(), ..distributing });
+            let outgoing = OutgoingMessage {
+                seq,
+                timestamp_s,
+                sender_conn,
+                sender_channel_id,
+                receivers,
+                journal_index: entry.index,
+                cursor_generation,
+                ..OutgoingMessage::new(message)
+            };
+            self.enqueue(index, OutgoingMessage { edited: row.last_edit.is_some(), ..outgoing });
         }
-        if self.conversations {
-            self.ask_named(index);
+        if self.creates_conversations {
+            self.query_conversations(index);
         }
     }
 
     /// Sends the Delivers of a channel's queue, in order. Stops when receivers are not known or distribution is paused.
-    pub(super) fn distribute(&mut self, index: usize, now: Now, out: &mut impl Out) {
+    pub(super) fn distribute(&mut self, index: usize, now: Now, output: &mut impl Output) {
         loop {
-            let Some(chan) = self.chans.get_mut(index) else { return };
-            if chan.distributing.is_empty() || chan.blocked {
+            let Some(channel) = self.channels.get_mut(index) else { return };
+            if channel.outgoing.is_empty() || channel.blocked {
                 return;
             }
-            if self.distribution.stands_still(out) {
-                chan.blocked = true;
+            if self.distribution.is_paused(output) {
+                channel.blocked = true;
                 self.distribution.blocked.push_back(index);
                 return;
             }
-            let Some(tag) = receivers(index, chan, &self.distribution.owners, &mut self.counts, now, out) else { return };
-            let Some(distributing) = chan.distributing.pop_front() else { return };
+            let Some(tag) = next_receivers(index, channel, &self.distribution.owners, &mut self.counts, now, output) else { return };
+            let Some(outgoing) = channel.outgoing.pop_front() else { return };
             let bytes = &mut self.distribution.undistributed_bytes;
-            *bytes = bytes.saturating_sub(distributing.message.len());
-            self.send_out(index, distributing, &tag, out);
+            *bytes = bytes.saturating_sub(outgoing.message.len());
+            self.send_to_receivers(index, outgoing, &tag, output);
         }
     }
 
     /// Handles the members of a channel; `None`: they could not be read, and the next tick tries again.
-    pub fn members(&mut self, index: usize, epoch: u32, members: Option<Vec<String>>, now: Now) {
-        let Some(chan) = self.chans.get_mut(index) else { return };
-        if !matches!(chan.tag, TagState::Loading(since) if since == epoch) {
+    pub fn on_members_loaded(&mut self, index: usize, epoch: u32, members: Option<Vec<String>>, now: Now) {
+        let Some(channel) = self.channels.get_mut(index) else { return };
+        if !matches!(channel.tag, TagState::Loading(load_epoch) if load_epoch == epoch) {
             // The receivers were dropped meanwhile. The channel reads them again when it needs them.
             return;
         }
         let Some(members) = members else {
-            self.reload.push(index);
+            self.member_retries.push(index);
             return;
         };
-        let extra = match source(chan.key.kind, &chan.key.id) {
-            Source::Members(extra) => extra.filter(|e| !members.iter().any(|m| m == e)),
-            Source::Fixed(_) => None,
+        let extra_uid = match recipients(channel.key.kind, &channel.key.id) {
+            Recipients::Members(extra_uid) => extra_uid.filter(|uid| !members.iter().any(|member| member == uid)),
+            Recipients::Fixed(_) => None,
         };
-        let mut tag = Tag::build(members.iter().map(String::as_str).chain(extra), &self.distribution.owners);
-        if chan.key.kind == ChannelType::DATA {
-            tag = tag.everywhere(&self.distribution.owners);
+        let mut tag = Tag::build(members.iter().map(String::as_str).chain(extra_uid), &self.distribution.owners);
+        if channel.key.kind == ChannelType::DATA {
+            tag = tag.with_all_workers(&self.distribution.owners);
         }
-        self.counts.tags += 1;
-        chan.put_tag(Arc::new(tag), now);
-        self.chans.touch(index);
+        self.counts.tags_built += 1;
+        channel.set_tag(Arc::new(tag), now);
+        self.channels.mark_dirty(index);
     }
 
-    fn send_out(&mut self, index: usize, distributing: Distributing, tag: &Tag, out: &mut impl Out) {
-        let Some(chan) = self.chans.get_mut(index) else { return };
-        let bucket = chan.bucket;
-        match distributing.kind {
-            Kind::EventOut => return send_event(bucket, &distributing.message, tag, out),
-            Kind::EditNotice => return send_edited(bucket, &distributing.message, tag, out),
+    fn send_to_receivers(&mut self, index: usize, outgoing: OutgoingMessage, tag: &Tag, output: &mut impl Output) {
+        let Some(channel) = self.channels.get_mut(index) else { return };
+        let bucket = channel.bucket;
+        match outgoing.kind {
+            Kind::EventOut => return send_event(bucket, &outgoing.message, tag, output),
+            Kind::EditNotice => return send_edit_notice(bucket, &outgoing.message, tag, output),
             _ => {}
         }
-        let keep = if distributing.answer.is_some() { Keep::UntilConfirmed } else { Keep::UntilSettled };
-        let answer = distributing.answer.map(|answer| (answer, distributing.sender_conn));
-        let delivers = self.distribution.delivering.insert(Delivers {
+        let keep = if outgoing.deferred_ack.is_some() { Keep::UntilConfirmed } else { Keep::UntilSettled };
+        let deferred_ack = outgoing.deferred_ack.map(|deferred_ack| (deferred_ack, outgoing.sender_conn));
+        let slot = self.distribution.in_flight.insert(InFlightMessage {
             bucket,
-            index: distributing.index,
-            life: distributing.life,
-            open: 1,
-            back: 0,
-            answer,
-            settles: distributing.settles,
+            journal_index: outgoing.journal_index,
+            cursor_generation: outgoing.cursor_generation,
+            unsettled: 1,
+            lost: 0,
+            deferred_ack,
+            item_to_settle: outgoing.item_to_settle,
         });
-        if let Ok(message) = Message::decode(&distributing.message) {
-            let is_new = distributing.index > 0 && distributing.sender_conn.is_none() && !distributing.edited;
-            let grows = is_new && self.completes_streams && grows(&message);
+        if let Ok(message) = Message::decode(&outgoing.message) {
+            let is_new = outgoing.journal_index > 0 && outgoing.sender_conn.is_none() && !outgoing.edited;
+            let is_streaming = is_new && self.completes_streams && is_streaming_message(&message);
             for part in &tag.parts {
-                let x = item::Deliver {
-                    sender_conn: if grows { item::Deliver::GROWS } else { distributing.sender_conn },
-                    message_seq: distributing.seq,
-                    timestamp_s: distributing.timestamp_s,
-                    channel_type: chan.key.kind,
-                    channel_id: &chan.key.id,
-                    named: &distributing.named,
+                let deliver = item::Deliver {
+                    sender_conn: if is_streaming { item::Deliver::STREAM_STARTED } else { outgoing.sender_conn },
+                    message_seq: outgoing.seq,
+                    timestamp_s: outgoing.timestamp_s,
+                    channel_type: channel.key.kind,
+                    channel_id: &channel.key.id,
+                    sender_channel_id: &outgoing.sender_channel_id,
                     message,
                     receivers: Receivers::new(part.count, &part.bytes),
                 };
-                out.deliver(part.to, bucket, &x, keep, DELIVERS | u64::try_from(delivers).unwrap_or(0));
+                output.send_deliver(part.worker, bucket, &deliver, keep, DELIVER_TOKEN_BIT | u64::try_from(slot).unwrap_or(0));
                 self.counts.delivers += 1;
-                if let Some(delivers) = self.distribution.delivering.get_mut(delivers) {
-                    delivers.open += 1;
+                if let Some(slot) = self.distribution.in_flight.get_mut(slot) {
+                    slot.unsettled += 1;
                 }
             }
         }
         // The cursor also waits for the conversations that a first message creates.
-        let place = if self.rules.bug == Some(Bug::NoRowWait) { usize::MAX } else { delivers };
-        let waits = distributing.index > 0 && chan.named.hold(distributing.seq, place);
-        if !waits || place != delivers {
-            self.deliver_done(delivers, out);
+        let held_slot = if self.rules.bug == Some(Bug::NoConversationWait) { usize::MAX } else { slot };
+        let is_held = outgoing.journal_index > 0 && channel.conversations.hold_cursor(outgoing.seq, held_slot);
+        if !is_held || held_slot != slot {
+            self.on_deliver_settled(slot, output);
         }
     }
 
-    /// Index in `delivering` of the message whose Deliver has this token; `None` for other tokens.
-    pub fn delivers_of(token: u64) -> Option<usize> {
-        (token & DELIVERS != 0).then(|| usize::try_from(token & !DELIVERS).ok()).flatten()
+    /// Slot in `Distribution::in_flight` of the message whose Deliver has this token; `None` for other tokens.
+    pub fn token_to_slot(token: u64) -> Option<usize> {
+        (token & DELIVER_TOKEN_BIT != 0).then(|| usize::try_from(token & !DELIVER_TOKEN_BIT).ok()).flatten()
     }
 
     /// Keeps a Deliver whose push worker or node is permanently gone. The Deliver is sent again to the next owners of its receivers.
-    pub fn deliver_back(&mut self, lost: Lost) {
-        if let Some(delivers) = Self::delivers_of(lost.token).and_then(|index| self.distribution.delivering.get_mut(index)) {
-            delivers.back += 1;
-            self.distribution.back.push(lost);
+    pub fn on_deliver_lost(&mut self, lost_item: LostItem) {
+        if let Some(message) = Self::token_to_slot(lost_item.token).and_then(|slot| self.distribution.in_flight.get_mut(slot)) {
+            message.lost += 1;
+            self.distribution.lost_delivers.push(lost_item);
         }
     }
 
     /// Sends returned Delivers again, before anything newer, as soon as all their receivers have an owner. After a cancelled move, this owner can be
     /// the same slot as before.
-    fn deliver_again(&mut self, out: &mut impl Out) {
-        let Distribution { missing, receivers_move, back, .. } = &self.distribution;
-        if back.is_empty() || *receivers_move || back.iter().any(|lost| missing.contains(&lost.from)) {
+    fn resend_lost_delivers(&mut self, output: &mut impl Output) {
+        let Distribution { missing_workers, receivers_moving, lost_delivers, .. } = &self.distribution;
+        if lost_delivers.is_empty()
+            || *receivers_moving
+            || lost_delivers.iter().any(|lost_item| missing_workers.contains(&lost_item.receiver))
+        {
             return;
         }
-        for Lost { bucket, body, token, .. } in std::mem::take(&mut self.distribution.back) {
-            let Some(index) = Self::delivers_of(token) else { continue };
-            let Some(delivers) = self.distribution.delivering.get_mut(index) else { continue };
-            delivers.back -= 1;
-            if let Ok(x) = item::Deliver::decode(&body) {
+        for LostItem { bucket, body, token, .. } in std::mem::take(&mut self.distribution.lost_delivers) {
+            let Some(slot) = Self::token_to_slot(token) else { continue };
+            let Some(message) = self.distribution.in_flight.get_mut(slot) else { continue };
+            message.lost -= 1;
+            if let Ok(deliver) = item::Deliver::decode(&body) {
                 let owners = &self.distribution.owners;
-                let tag = Tag::build(x.receivers.iter(), owners);
+                let tag = Tag::build(deliver.receivers.iter(), owners);
                 // In a data channel, the Deliver was also for connections that had subscribed at that push worker.
-                let tag = if x.channel_type == ChannelType::DATA { tag.everywhere(owners) } else { tag };
-                let keep = if delivers.answer.is_some() { Keep::UntilConfirmed } else { Keep::UntilSettled };
+                let tag = if deliver.channel_type == ChannelType::DATA { tag.with_all_workers(owners) } else { tag };
+                let keep = if message.deferred_ack.is_some() { Keep::UntilConfirmed } else { Keep::UntilSettled };
                 for part in &tag.parts {
-                    out.deliver(part.to, bucket, &item::Deliver { receivers: Receivers::new(part.count, &part.bytes), ..x }, keep, token);
-                    delivers.open += 1;
+                    output.send_deliver(
+                        part.worker,
+                        bucket,
+                        &item::Deliver { receivers: Receivers::new(part.count, &part.bytes), ..deliver },
+                        keep,
+                        token,
+                    );
+                    message.unsettled += 1;
                 }
             }
-            self.deliver_done(index, out);
+            self.on_deliver_settled(slot, output);
         }
     }
 
-    /// Notes that one Deliver of this message is settled. After the last one, the cursor may pass the message, and an unstored message is
+    /// Records that one Deliver of this message is settled. After the last one, the cursor may pass the message, and an unstored message is
     /// answered.
-    pub fn deliver_done(&mut self, index: usize, out: &mut impl Out) {
-        let Some(delivers) = self.distribution.delivering.get_mut(index) else { return };
-        delivers.open = delivers.open.saturating_sub(1);
-        if delivers.open > 0 {
+    pub fn on_deliver_settled(&mut self, slot: usize, output: &mut impl Output) {
+        let Some(message) = self.distribution.in_flight.get_mut(slot) else { return };
+        message.unsettled = message.unsettled.saturating_sub(1);
+        if message.unsettled > 0 {
             return;
         }
-        let delivers = self.distribution.delivering.remove(index);
-        if delivers.index > 0 {
-            self.buckets.tracker(delivers.bucket).closed(delivers.index, delivers.life);
+        let message = self.distribution.in_flight.remove(slot);
+        if message.journal_index > 0 {
+            self.buckets.tracker(message.bucket).settle_message(message.journal_index, message.cursor_generation);
         }
-        delivers.settles.into_iter().for_each(|origin| out.settle(origin));
-        if let Some((Answer { origin, message_id }, conn)) = delivers.answer {
+        message.item_to_settle.into_iter().for_each(|origin| output.settle(origin));
+        if let Some((DeferredAck { origin, message_id }, conn)) = message.deferred_ack {
             let ack = item::Sendack { message_id, stored_id: message_id, message_seq: 0, reason: Reason::SUCCESS };
-            out.sendack(conn, &ack, pb::Code::Unspecified, origin);
+            output.send_sendack(conn, &ack, pb::Code::Unspecified, origin);
         }
     }
 
     /// Resumes paused channels, until none is left or distribution has to pause again.
-    pub fn unblock_all(&mut self, now: Now, out: &mut impl Out) {
-        self.deliver_again(out);
-        while !self.distribution.stands_still(out) {
+    pub fn unblock_all(&mut self, now: Now, output: &mut impl Output) {
+        self.resend_lost_delivers(output);
+        while !self.distribution.is_paused(output) {
             let Some(index) = self.distribution.blocked.pop_front() else { return };
             self.unblock(index);
-            self.distribute(index, now, out);
+            self.distribute(index, now, output);
         }
     }
 
     pub(super) fn unblock(&mut self, index: usize) {
-        if let Some(chan) = self.chans.touch(index) {
-            chan.blocked = false;
+        if let Some(channel) = self.channels.mark_dirty(index) {
+            channel.blocked = false;
         }
     }
 }
 
 /// Sends an event to the push workers. Nothing waits until it is settled.
-fn send_event(bucket: Bucket, body: &[u8], tag: &Tag, out: &mut impl Out) {
+fn send_event(bucket: Bucket, body: &[u8], tag: &Tag, output: &mut impl Output) {
     let Ok(event) = item::EventOut::decode(body) else { return };
     for part in &tag.parts {
-        out.event(part.to, bucket, &item::EventOut { receivers: Receivers::new(part.count, &part.bytes), ..event });
+        output.send_event(part.worker, bucket, &item::EventOut { receivers: Receivers::new(part.count, &part.bytes), ..event });
     }
 }
 
 /// Sends the notice of an edited message to the push workers, like an event.
-fn send_edited(bucket: Bucket, body: &[u8], tag: &Tag, out: &mut impl Out) {
-    let Ok(edited) = item::EditNotice::decode(body) else { return };
+fn send_edit_notice(bucket: Bucket, body: &[u8], tag: &Tag, output: &mut impl Output) {
+    let Ok(notice) = item::EditNotice::decode(body) else { return };
     // Clients that show this message in their list of conversations read the list again. In a large channel, this would cause thousands of reads at
     // once, so the notice leaves out the message id.
-    let message_id = if tag.uids > EDIT_NAMED_MEMBERS_MAX { 0 } else { edited.message_id };
+    let message_id = if tag.uid_count > EDIT_NOTICE_ID_MEMBERS_MAX { 0 } else { notice.message_id };
     for part in &tag.parts {
-        out.edited(part.to, bucket, &item::EditNotice { message_id, receivers: Receivers::new(part.count, &part.bytes), ..edited });
+        output.send_edit_notice(
+            part.worker,
+            bucket,
+            &item::EditNotice { message_id, receivers: Receivers::new(part.count, &part.bytes), ..notice },
+        );
     }
 }
 
 /// Current receivers of a channel, if they are known.
-fn known(chan: &mut Chan, owners: &Owners) -> Option<Arc<Tag>> {
-    let TagState::Ready(tag) = &mut chan.tag else { return None };
+fn cached_tag(channel: &mut Channel, owners: &PushOwners) -> Option<Arc<Tag>> {
+    let TagState::Ready(tag) = &mut channel.tag else { return None };
     if tag.version != owners.version {
         return None;
     }
-    if !chan.since.is_empty() {
-        let changed = tag.after(&chan.since, owners);
-        *tag = Arc::new(if chan.key.kind == ChannelType::DATA { changed.everywhere(owners) } else { changed });
-        chan.since = Since::default();
+    if !channel.member_delta.is_empty() {
+        let updated = tag.with_delta(&channel.member_delta, owners);
+        *tag = Arc::new(if channel.key.kind == ChannelType::DATA { updated.with_all_workers(owners) } else { updated });
+        channel.member_delta = MemberDelta::default();
     }
     Some(Arc::clone(tag))
 }
 
 /// Receivers of the first message in the queue: its explicit receivers, or else those of the channel. `None` while they are being read.
-fn receivers(index: usize, chan: &mut Chan, owners: &Owners, counts: &mut Counts, now: Now, out: &mut impl Out) -> Option<Arc<Tag>> {
-    if let Some(uids) = chan.distributing.front().and_then(|d| d.receivers.as_ref()) {
-        counts.tags += 1;
+fn next_receivers(
+    index: usize,
+    channel: &mut Channel,
+    owners: &PushOwners,
+    counts: &mut Counts,
+    now: Now,
+    output: &mut impl Output,
+) -> Option<Arc<Tag>> {
+    if let Some(uids) = channel.outgoing.front().and_then(|outgoing| outgoing.receivers.as_ref()) {
+        counts.tags_built += 1;
         return Some(Arc::new(Tag::build(uids.iter().map(|uid| &**uid), owners)));
     }
-    if let Some(tag) = known(chan, owners) {
-        chan.tag_used_ms = now.mono_ms;
-        chan.tag_uses += 1;
+    if let Some(tag) = cached_tag(channel, owners) {
+        channel.tag_used_ms = now.mono_ms;
+        channel.tag_uses += 1;
         return Some(tag);
     }
-    if matches!(chan.tag, TagState::Loading(_)) {
+    if matches!(channel.tag, TagState::Loading(_)) {
         return None;
     }
-    match source(chan.key.kind, &chan.key.id) {
-        Source::Fixed(uids) => {
+    match recipients(channel.key.kind, &channel.key.id) {
+        Recipients::Fixed(uids) => {
             let tag = Arc::new(Tag::build(uids, owners));
-            counts.tags += 1;
-            chan.put_tag(Arc::clone(&tag), now);
-            chan.tag_uses = 1;
+            counts.tags_built += 1;
+            channel.set_tag(Arc::clone(&tag), now);
+            channel.tag_uses = 1;
             Some(tag)
         }
-        Source::Members(_) => {
-            (chan.tag, chan.since) = (TagState::Loading(chan.facts.epoch), Since::default());
-            let channel = pb::ChannelRef { id: base_id(&chan.key.id).to_owned(), r#type: u32::from(chan.key.kind.0) };
-            let list = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(channel) };
-            out.members(index, chan.facts.epoch, list);
+        Recipients::Members(_) => {
+            (channel.tag, channel.member_delta) = (TagState::Loading(channel.permissions.epoch), MemberDelta::default());
+            let channel_ref = pb::ChannelRef { id: base_id(&channel.key.id).to_owned(), r#type: u32::from(channel.key.kind.0) };
+            let list = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(channel_ref) };
+            output.load_members(index, channel.permissions.epoch, list);
             None
         }
     }

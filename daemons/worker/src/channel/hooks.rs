@@ -2,29 +2,29 @@
 //!
 //! Hooks are asked after the checks for duplicates and permission. The message waits at the front of its channel's queue, so messages stay in order.
 //! Hooks are asked about the messages behind it at the same time, so that waiting times do not add up. A repeated message causes no new request to
-//! the hook (*question*): it uses the answer for the first attempt. Without a hook, a message costs one branch on [`Hooks::is_on`].
+//! the hook: it uses the response for the first attempt. Without a hook, a message costs one branch on [`Hooks::is_enabled`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use wk_link::item::{Answer, Ask, Body as _, ChannelSend, Device, Verdict as Said};
-use wk_link::record::encode_changed;
+use wk_link::item::{Body as _, ChannelSend, Device, HookDecision, HookRequest, Verdict as HookVerdict};
+use wk_link::record::encode_with_original_hash;
 use wk_link::sender::Ticket;
-use wk_telemetry::RateLimited;
-use wk_types::channel::named_id;
+use wk_telemetry::LogRateLimiter;
+use wk_types::channel::external_id;
 use wk_types::hash::hash_payload;
 use wk_types::limits::PAYLOAD_BYTES_MAX;
 use wk_types::{ChannelType, ConnId, Reason};
 
-use super::cache::{Appending, Chan, Incoming, Verdict};
-use super::handle::{Channels, Out};
-use crate::limits::{PASSING_MAX, PLUGINS_ANSWER_MS, QUESTIONS_MAX};
-use crate::lookups::Stored;
+use super::handler::{ChannelWorker, Output};
+use super::state::{Channel, DecidedMessage, Incoming, Verdict};
+use crate::limits::{HOOK_REQUESTS_MAX, OVERTAKE_DEPTH_MAX, PLUGIN_TIMEOUT_MS};
+use crate::lookups::DedupState;
 use crate::origin::Now;
-use crate::plugin_host::PluginHost;
+use crate::plugin_host::PluginHostState;
 
-static UNANSWERED: RateLimited = RateLimited::every(Duration::from_secs(5));
+static TIMEOUT_LOG: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(5));
 
 /// Hooks, in the order in which they are asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,24 +35,24 @@ pub enum Hook {
     Plugins,
 }
 
-/// Settings of `hooks.beforeSend` that the worker needs, for example to decide by itself when the api does not answer.
+/// Settings of `hooks.beforeSend` that the worker needs, for example to decide by itself when the api does not respond.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct BeforeSend {
+pub struct BeforeSendConfig {
     /// Channel types whose messages the hook sees; empty: all.
     pub channel_types: Vec<u8>,
-    /// Time limit for the answer. Unit: ms.
-    pub within_ms: u64,
+    /// Time limit for the response. Unit: ms.
+    pub timeout_ms: u64,
     /// Allow the message after that time, instead of refusing it.
-    pub or_allow: bool,
+    pub allow_on_timeout: bool,
 }
 
 /// Progress of a message through the hooks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Progress {
+enum HookProgress {
     /// This hook is next, if it wants to be asked.
-    Due(Hook),
-    /// The question with this number is open.
-    Open(u64),
+    Next(Hook),
+    /// The request with this id is in flight.
+    Pending(u64),
     /// All hooks have allowed the message.
     Allowed,
     /// A hook has refused the message.
@@ -61,330 +61,342 @@ enum Progress {
 
 /// State of the hooks for a message.
 #[derive(Debug)]
-pub struct Hooked {
-    progress: Progress,
+pub struct HookState {
+    progress: HookProgress,
     /// Hash of the payload as the sender sent it.
-    sent: u64,
+    payload_hash: u64,
     /// [`Device`] of the sender's connection; empty: not known.
     device: Box<[u8]>,
 }
 
 #[derive(Debug)]
-struct Question {
-    chan: usize,
+struct PendingRequest {
+    channel_index: usize,
     hook: Hook,
-    asked_ms: u64,
-    until_ms: u64,
+    sent_ms: u64,
+    deadline_ms: u64,
     ticket: Ticket,
 }
 
-/// Hooks and their unanswered questions.
+/// Hooks and their requests in flight.
 #[derive(Debug, Default)]
 pub struct Hooks {
-    backend: Option<BeforeSend>,
-    plugins: bool,
-    plugin_host: PluginHost,
+    backend: Option<BeforeSendConfig>,
+    plugins_enabled: bool,
+    plugin_host: PluginHostState,
     /// The log accepts the hash of the original payload.
-    keeps_sent: bool,
-    /// Number of the last question.
-    last: u64,
-    open: BTreeMap<u64, Question>,
-    /// Questions that the next flush sends: number, channel, hook.
+    stores_payload_hash: bool,
+    /// Id of the last request.
+    last_request_id: u64,
+    in_flight: BTreeMap<u64, PendingRequest>,
+    /// Requests that the next flush sends: id, channel, hook.
     new: Vec<(u64, usize, Hook)>,
 }
 
 impl Hooks {
-    pub fn new(backend: Option<BeforeSend>, plugins: bool) -> Self {
-        Self { backend, plugins, ..Self::default() }
+    pub fn new(backend: Option<BeforeSendConfig>, plugins_enabled: bool) -> Self {
+        Self { backend, plugins_enabled, ..Self::default() }
     }
 
     /// True when a hook may want to see messages.
-    pub fn is_on(&self) -> bool {
-        self.backend.is_some() || self.plugins
+    pub fn is_enabled(&self) -> bool {
+        self.backend.is_some() || self.plugins_enabled
     }
 
     /// First hook, from `hook` on, that wants messages of this channel type. Plugins see only messages of clients.
-    fn next(&self, hook: Hook, kind: ChannelType, conn: ConnId) -> Option<Hook> {
-        let wants = |of: &BeforeSend| of.channel_types.is_empty() || of.channel_types.contains(&kind.0);
+    fn next_hook(&self, hook: Hook, kind: ChannelType, conn: ConnId) -> Option<Hook> {
+        let covers_type = |config: &BeforeSendConfig| config.channel_types.is_empty() || config.channel_types.contains(&kind.0);
         match hook {
-            Hook::Backend if self.backend.as_ref().is_some_and(wants) => Some(Hook::Backend),
-            _ => (self.plugins && !conn.is_none()).then_some(Hook::Plugins),
+            Hook::Backend if self.backend.as_ref().is_some_and(covers_type) => Some(Hook::Backend),
+            _ => (self.plugins_enabled && !conn.is_none()).then_some(Hook::Plugins),
         }
     }
 
-    fn progress(&self, incoming: &Incoming, kind: ChannelType) -> Progress {
-        match incoming.hooked.as_ref().map_or(Progress::Due(Hook::Backend), |hooked| hooked.progress) {
-            Progress::Due(hook) => self.next(hook, kind, incoming.conn).map_or(Progress::Allowed, Progress::Due),
+    fn progress(&self, incoming: &Incoming, kind: ChannelType) -> HookProgress {
+        match incoming.hook_state.as_ref().map_or(HookProgress::Next(Hook::Backend), |state| state.progress) {
+            HookProgress::Next(hook) => self.next_hook(hook, kind, incoming.conn).map_or(HookProgress::Allowed, HookProgress::Next),
             progress => progress,
         }
     }
 
-    fn within_ms(&self, hook: Hook) -> u64 {
+    fn timeout_ms(&self, hook: Hook) -> u64 {
         match hook {
-            Hook::Backend => self.backend.as_ref().map_or(0, |backend| backend.within_ms),
-            Hook::Plugins => PLUGINS_ANSWER_MS,
+            Hook::Backend => self.backend.as_ref().map_or(0, |backend| backend.timeout_ms),
+            Hook::Plugins => PLUGIN_TIMEOUT_MS,
         }
     }
 
-    /// Answer that is assumed when a hook gives none.
-    fn silence(&self, hook: Hook) -> Answer<'static> {
+    /// Response that is assumed when a hook gives none.
+    fn default_response(&self, hook: Hook) -> HookDecision<'static> {
         match hook {
-            Hook::Backend if self.backend.as_ref().is_some_and(|backend| backend.or_allow) => Answer::Allow,
-            _ => Answer::Refuse(Reason::SYSTEM_ERROR),
+            Hook::Backend if self.backend.as_ref().is_some_and(|backend| backend.allow_on_timeout) => HookDecision::Allow,
+            _ => HookDecision::Refuse(Reason::SYSTEM_ERROR),
         }
     }
 }
 
 impl Incoming {
-    fn asks(&self, number: u64) -> bool {
-        self.hooked.as_ref().is_some_and(|hooked| hooked.progress == Progress::Open(number))
+    fn is_waiting_for(&self, request_id: u64) -> bool {
+        self.hook_state.as_ref().is_some_and(|state| state.progress == HookProgress::Pending(request_id))
     }
 
     /// State of the hooks for this message. Created here if a hook was added while the message waited.
-    fn hooked(&mut self) -> &mut Hooked {
-        let sent = if self.hooked.is_none() { self.message().map_or(0, |message| hash_payload(message.payload)) } else { 0 };
-        self.hooked.get_or_insert_with(|| Box::new(Hooked { progress: Progress::Due(Hook::Backend), sent, device: Box::default() }))
+    fn hook_state_mut(&mut self) -> &mut HookState {
+        let payload_hash = if self.hook_state.is_none() { self.message().map_or(0, |message| hash_payload(message.payload)) } else { 0 };
+        self.hook_state.get_or_insert_with(|| {
+            Box::new(HookState { progress: HookProgress::Next(Hook::Backend), payload_hash, device: Box::default() })
+        })
     }
 
     /// Replaces the payload that was sent.
-    fn change(&mut self, payload: &[u8], keeps_sent: bool) {
-        let sent = self.hooked().sent;
+    fn replace_payload(&mut self, payload: &[u8], stores_payload_hash: bool) {
+        let payload_hash = self.hook_state_mut().payload_hash;
         let changed = self.message().map(|message| {
             let message = wk_link::record::Message { payload, ..message };
-            encode_changed(&message, keeps_sent.then_some(sent))
+            encode_with_original_hash(&message, stores_payload_hash.then_some(payload_hash))
         });
         self.message = changed.unwrap_or_else(|| self.message.clone());
     }
 
-    /// True when `again` repeats this message.
-    fn is_repeated_by(&self, again: &Self) -> bool {
-        let sent = |incoming: &Self| incoming.hooked.as_ref().map(|hooked| hooked.sent);
-        if sent(self).is_none() || sent(self) != sent(again) || self.no_persist() || again.no_persist() {
+    /// True when `candidate` repeats this message.
+    fn is_duplicated_by(&self, candidate: &Self) -> bool {
+        let hash_of = |incoming: &Self| incoming.hook_state.as_ref().map(|state| state.payload_hash);
+        if hash_of(self).is_none() || hash_of(self) != hash_of(candidate) || self.no_persist() || candidate.no_persist() {
             return false;
         }
-        let (Some(first), Some(second)) = (self.message(), again.message()) else { return false };
+        let (Some(first), Some(second)) = (self.message(), candidate.message()) else { return false };
         !first.client_msg_no.is_empty() && (first.from_uid, first.client_msg_no) == (second.from_uid, second.client_msg_no)
     }
 }
 
 /// Earlier attempt of a repeated message, if that attempt is still being processed.
-enum Earlier {
+enum EarlierAttempt {
     /// There is none.
     None,
     /// Its progress through the hooks, and its current payload.
-    Is(Progress, Bytes),
+    Found(HookProgress, Bytes),
 }
 
-fn earlier(chan: &Chan, place: usize) -> Earlier {
-    let Some(again) = chan.incoming.get(place) else { return Earlier::None };
+fn find_earlier_attempt(channel: &Channel, position: usize) -> EarlierAttempt {
+    let Some(candidate) = channel.incoming.get(position) else { return EarlierAttempt::None };
     let payload = |first: &Incoming| first.message().map_or_else(Bytes::new, |message| first.message.slice_ref(message.payload));
-    let waiting = chan.incoming.iter().take(place).find(|first| first.is_repeated_by(again));
+    let waiting = channel.incoming.iter().take(position).find(|first| first.is_duplicated_by(candidate));
     if let Some(first) = waiting {
-        let progress = first.hooked.as_ref().map_or(Progress::Due(Hook::Backend), |hooked| hooked.progress);
-        return Earlier::Is(progress, payload(first));
+        let progress = first.hook_state.as_ref().map_or(HookProgress::Next(Hook::Backend), |state| state.progress);
+        return EarlierAttempt::Found(progress, payload(first));
     }
-    let stores = chan.append.iter().flat_map(|append| &append.entries).chain(&chan.appending);
-    let stored = stores.filter(|d| d.verdict == Verdict::Store).map(|d| &d.incoming).find(|first| first.is_repeated_by(again));
-    stored.map_or(Earlier::None, |first| Earlier::Is(Progress::Allowed, payload(first)))
+    let decided = channel.append.iter().flat_map(|append| &append.entries).chain(&channel.append_queue);
+    let stored = decided
+        .filter(|entry| entry.verdict == Verdict::Store)
+        .map(|entry| &entry.incoming)
+        .find(|first| first.is_duplicated_by(candidate));
+    stored.map_or(EarlierAttempt::None, |first| EarlierAttempt::Found(HookProgress::Allowed, payload(first)))
 }
 
-impl Channels {
+impl ChannelWorker {
     /// Sets whether a plugin wants to see messages.
-    pub(super) fn ask_plugins(&mut self, wanted: bool) {
-        self.hooks.plugin_host = PluginHost::Heard;
-        self.hooks.plugins = wanted || self.rules.plugins_required;
-        self.chans.touch_all(|chan| !chan.incoming.is_empty());
+    pub(super) fn set_plugins_enabled(&mut self, enabled: bool) {
+        self.hooks.plugin_host = PluginHostState::Ready;
+        self.hooks.plugins_enabled = enabled || self.rules.plugins_required;
+        self.channels.mark_dirty_where(|channel| !channel.incoming.is_empty());
     }
 
-    /// Notes whether a plugin host runs. Without one, messages pass, unless plugins are required. If a host was already running when this worker
+    /// Records whether a plugin host runs. Without one, messages pass, unless plugins are required. If a host was already running when this worker
     /// started, messages wait until the host reports its plugins. Otherwise they could bypass a plugin.
-    pub fn plugin_host(&mut self, runs: bool, now: Now) {
-        self.hooks.plugin_host.table(runs, now);
-        if self.hooks.plugin_host.is_awaited(now) {
-            self.hooks.plugins = true;
-        } else if !runs && self.hooks.plugins {
-            self.ask_plugins(false);
+    pub fn set_plugin_host_running(&mut self, is_running: bool, now: Now) {
+        self.hooks.plugin_host.on_table(is_running, now);
+        if self.hooks.plugin_host.is_waiting(now) {
+            self.hooks.plugins_enabled = true;
+        } else if !is_running && self.hooks.plugins_enabled {
+            self.set_plugins_enabled(false);
         }
     }
 
     /// Sets whether the log accepts changed messages with the hash of the original payload.
-    pub fn keep_sent(&mut self, on: bool) {
-        self.hooks.keeps_sent = on;
+    pub fn set_stores_payload_hash(&mut self, enabled: bool) {
+        self.hooks.stores_payload_hash = enabled;
     }
 
     /// Prepares a new message for the hooks. If it may be a repetition, the log is searched for it first.
-    pub(super) fn hook(&self, incoming: &mut Incoming, x: &ChannelSend<'_>, device: &[u8]) {
-        if self.hooks.next(Hook::Backend, x.channel_type, x.conn).is_none() {
+    pub(super) fn init_hook_state(&self, incoming: &mut Incoming, send: &ChannelSend<'_>, device: &[u8]) {
+        if self.hooks.next_hook(Hook::Backend, send.channel_type, send.conn).is_none() {
             return;
         }
-        let (progress, sent) = (Progress::Due(Hook::Backend), hash_payload(x.message.payload));
-        incoming.hooked = Some(Box::new(Hooked { progress, sent, device: device.into() }));
-        if !incoming.no_persist() && !x.message.client_msg_no.is_empty() {
-            incoming.stored = Stored::Asked;
+        let (progress, payload_hash) = (HookProgress::Next(Hook::Backend), hash_payload(send.message.payload));
+        incoming.hook_state = Some(Box::new(HookState { progress, payload_hash, device: device.into() }));
+        if !incoming.no_persist() && !send.message.client_msg_no.is_empty() {
+            incoming.dedup = DedupState::Pending;
         }
     }
 
-    /// Verdict of the hooks on the first message in the queue; `None` while an answer is outstanding.
+    /// Verdict of the hooks on the first message in the queue; `None` while a response is outstanding.
     pub(super) fn hooks_verdict(&mut self, index: usize) -> Option<Verdict> {
-        let chan = self.chans.get(index)?;
-        let front = chan.incoming.front()?;
-        match self.hooks.progress(front, chan.key.kind) {
-            Progress::Allowed => Some(front.allowed()),
-            Progress::Refused(reason) => Some(Verdict::Refuse(reason)),
-            Progress::Due(_) | Progress::Open(_) => {
-                self.ask_hooks(index);
+        let channel = self.channels.get(index)?;
+        let front = channel.incoming.front()?;
+        match self.hooks.progress(front, channel.key.kind) {
+            HookProgress::Allowed => Some(front.verdict_if_allowed()),
+            HookProgress::Refused(reason) => Some(Verdict::Refuse(reason)),
+            HookProgress::Next(_) | HookProgress::Pending(_) => {
+                self.queue_hook_requests(index);
                 None
             }
         }
     }
 
-    /// Lets messages of backends and plugins overtake messages of clients that wait for a hook. A hook may send such a message before it answers, and
+    /// Lets messages of backends and plugins overtake messages of clients that wait for a hook. A hook may send such a message before it responds, and
     /// would otherwise deadlock. The overtaking messages stay in order among themselves.
-    pub(super) fn let_backends_pass(&mut self, index: usize) {
-        let Some(chan) = self.chans.get(index) else { return };
-        let waits = |front: &Incoming| matches!(self.hooks.progress(front, chan.key.kind), Progress::Open(_));
-        if !chan.incoming.front().is_some_and(waits) {
+    pub(super) fn let_api_messages_overtake(&mut self, index: usize) {
+        let Some(channel) = self.channels.get(index) else { return };
+        let is_waiting = |front: &Incoming| matches!(self.hooks.progress(front, channel.key.kind), HookProgress::Pending(_));
+        if !channel.incoming.front().is_some_and(is_waiting) {
             return;
         }
-        while let Some((place, verdict)) = self.first_of_backends(index) {
-            let Some(chan) = self.chans.get_mut(index) else { return };
-            let Some(incoming) = chan.incoming.remove(place) else { return };
-            chan.appending.push_back(Appending { incoming, verdict });
+        while let Some((position, verdict)) = self.first_api_message(index) {
+            let Some(channel) = self.channels.get_mut(index) else { return };
+            let Some(incoming) = channel.incoming.remove(position) else { return };
+            channel.append_queue.push_back(DecidedMessage { incoming, verdict });
         }
     }
 
     /// Queue position and verdict of the first message from a backend or plugin; `None` if it cannot be decided yet.
-    fn first_of_backends(&self, index: usize) -> Option<(usize, Verdict)> {
-        let chan = self.chans.get(index)?;
-        let (place, first) = chan.incoming.iter().take(PASSING_MAX).enumerate().find(|(_, incoming)| incoming.conn.is_none())?;
-        let is_new = !first.failed && matches!(first.stored, Stored::New | Stored::No);
-        if !is_new || self.judge(chan, first) != Some(Ok(Reason::SUCCESS)) {
+    fn first_api_message(&self, index: usize) -> Option<(usize, Verdict)> {
+        let channel = self.channels.get(index)?;
+        let (position, first) =
+            channel.incoming.iter().take(OVERTAKE_DEPTH_MAX).enumerate().find(|(_, incoming)| incoming.conn.is_none())?;
+        let is_new = !first.lookup_failed && matches!(first.dedup, DedupState::NotNeeded | DedupState::NotStored);
+        if !is_new || self.check_permission(channel, first) != Some(Ok(Reason::SUCCESS)) {
             return None;
         }
-        match self.hooks.progress(first, chan.key.kind) {
-            Progress::Allowed => Some((place, first.allowed())),
-            Progress::Refused(reason) => Some((place, Verdict::Refuse(reason))),
-            Progress::Due(_) | Progress::Open(_) => None,
+        match self.hooks.progress(first, channel.key.kind) {
+            HookProgress::Allowed => Some((position, first.verdict_if_allowed())),
+            HookProgress::Refused(reason) => Some((position, Verdict::Refuse(reason))),
+            HookProgress::Next(_) | HookProgress::Pending(_) => None,
         }
     }
 
     /// Asks hooks about the first messages of a channel that pass the permission check.
-    fn ask_hooks(&mut self, index: usize) {
-        let Some(chan) = self.chans.get(index) else { return };
-        let (mut due, mut facts_are_missing) = (Vec::new(), false);
-        for (place, incoming) in chan.incoming.iter().take(QUESTIONS_MAX).enumerate() {
-            let Progress::Due(hook) = self.hooks.progress(incoming, chan.key.kind) else { continue };
-            if hook == Hook::Plugins && matches!(self.hooks.plugin_host, PluginHost::Awaited(_)) {
+    fn queue_hook_requests(&mut self, index: usize) {
+        let Some(channel) = self.channels.get(index) else { return };
+        let (mut due, mut needs_permission_data) = (Vec::new(), false);
+        for (position, incoming) in channel.incoming.iter().take(HOOK_REQUESTS_MAX).enumerate() {
+            let HookProgress::Next(hook) = self.hooks.progress(incoming, channel.key.kind) else { continue };
+            if hook == Hook::Plugins && matches!(self.hooks.plugin_host, PluginHostState::Waiting(_)) {
                 continue;
             }
-            if incoming.failed || matches!(incoming.stored, Stored::Asked | Stored::Yes(..)) {
+            if incoming.lookup_failed || matches!(incoming.dedup, DedupState::Pending | DedupState::Stored(..)) {
                 continue;
             }
-            match self.judge(chan, incoming) {
-                Some(Ok(Reason::SUCCESS)) => due.push((place, hook)),
-                Some(Err(_)) => facts_are_missing = true,
+            match self.check_permission(channel, incoming) {
+                Some(Ok(Reason::SUCCESS)) => due.push((position, hook)),
+                Some(Err(_)) => needs_permission_data = true,
                 Some(Ok(_)) | None => {}
             }
         }
-        if facts_are_missing {
-            self.ask_ahead(index);
+        if needs_permission_data {
+            self.prefetch_permissions(index);
         }
-        for (place, hook) in due {
-            self.ask_hook(index, place, hook);
+        for (position, hook) in due {
+            self.queue_hook_request(index, position, hook);
         }
     }
 
-    fn ask_hook(&mut self, index: usize, place: usize, hook: Hook) {
-        let keeps_sent = self.hooks.keeps_sent;
-        let Some(chan) = self.chans.get_mut(index) else { return };
-        let earlier = earlier(chan, place);
-        let Some(incoming) = chan.incoming.get_mut(place) else { return };
+    fn queue_hook_request(&mut self, index: usize, position: usize, hook: Hook) {
+        let stores_payload_hash = self.hooks.stores_payload_hash;
+        let Some(channel) = self.channels.get_mut(index) else { return };
+        let earlier = find_earlier_attempt(channel, position);
+        let Some(incoming) = channel.incoming.get_mut(position) else { return };
         match earlier {
             // The hook has not been asked about the earlier attempt yet. This repetition waits for that.
-            Earlier::Is(Progress::Due(_), _) => {}
-            Earlier::Is(progress, payload) => {
+            EarlierAttempt::Found(HookProgress::Next(_), _) => {}
+            EarlierAttempt::Found(progress, payload) => {
                 if incoming.message().is_some_and(|message| *message.payload != *payload) {
-                    incoming.change(&payload, keeps_sent);
+                    incoming.replace_payload(&payload, stores_payload_hash);
                 }
-                incoming.hooked().progress = progress;
+                incoming.hook_state_mut().progress = progress;
             }
-            Earlier::None => {
-                self.hooks.last += 1;
-                incoming.hooked().progress = Progress::Open(self.hooks.last);
-                self.hooks.new.push((self.hooks.last, index, hook));
+            EarlierAttempt::None => {
+                self.hooks.last_request_id += 1;
+                incoming.hook_state_mut().progress = HookProgress::Pending(self.hooks.last_request_id);
+                self.hooks.new.push((self.hooks.last_request_id, index, hook));
             }
         }
     }
 
-    /// Sends the questions that were collected since the last flush.
-    pub(super) fn send_questions(&mut self, now: Now, out: &mut impl Out) {
-        for (number, index, hook) in std::mem::take(&mut self.hooks.new) {
-            let Some(chan) = self.chans.get(index) else { continue };
-            let Some(incoming) = chan.incoming.iter().find(|incoming| incoming.asks(number)) else { continue };
+    /// Sends the requests that were collected since the last flush.
+    pub(super) fn send_hook_requests(&mut self, now: Now, output: &mut impl Output) {
+        for (request_id, index, hook) in std::mem::take(&mut self.hooks.new) {
+            let Some(channel) = self.channels.get(index) else { continue };
+            let Some(incoming) = channel.incoming.iter().find(|incoming| incoming.is_waiting_for(request_id)) else { continue };
             let Some(message) = incoming.message() else { continue };
-            let until_ms = now.mono_ms.saturating_add(self.hooks.within_ms(hook));
-            let device = incoming.hooked.as_ref().and_then(|hooked| Device::decode(&hooked.device).ok()).unwrap_or_default();
-            let channel_id = named_id(chan.key.kind, &chan.key.id, &incoming.named, message.from_uid);
-            let ask = Ask { number, until_ms, conn: incoming.conn, device, channel_type: chan.key.kind, channel_id, message };
-            let ticket = out.ask(hook, &ask);
-            self.counts.questions += 1;
-            self.hooks.open.insert(number, Question { chan: index, hook, asked_ms: now.mono_ms, until_ms, ticket });
+            let deadline_ms = now.mono_ms.saturating_add(self.hooks.timeout_ms(hook));
+            let device = incoming.hook_state.as_ref().and_then(|state| Device::decode(&state.device).ok()).unwrap_or_default();
+            let channel_id = external_id(channel.key.kind, &channel.key.id, &incoming.sender_channel_id, message.from_uid);
+            let request =
+                HookRequest { request_id, deadline_ms, conn: incoming.conn, device, channel_type: channel.key.kind, channel_id, message };
+            let ticket = output.send_hook_request(hook, &request);
+            self.counts.hook_requests += 1;
+            self.hooks
+                .in_flight
+                .insert(request_id, PendingRequest { channel_index: index, hook, sent_ms: now.mono_ms, deadline_ms, ticket });
         }
     }
 
-    /// Handles the answer of a hook. Late and repeated answers are ignored.
-    pub(super) fn said(&mut self, x: &Said<'_>, out: &mut impl Out) {
-        if x.worker == self.rules.life
-            && let Some(question) = self.hooks.open.remove(&x.number)
+    /// Handles the response of a hook. Late and repeated responses are ignored.
+    pub(super) fn on_hook_response(&mut self, verdict: &HookVerdict<'_>, output: &mut impl Output) {
+        if verdict.worker_incarnation == self.rules.incarnation
+            && let Some(request) = self.hooks.in_flight.remove(&verdict.request_id)
         {
-            out.answered(question.hook, question.ticket);
-            self.take_answer(x.number, &question, x.answer);
+            output.settle_request(request.hook, request.ticket);
+            self.apply_hook_response(verdict.request_id, &request, verdict.decision);
         }
     }
 
-    fn take_answer(&mut self, number: u64, question: &Question, answer: Answer<'_>) {
-        let keeps_sent = self.hooks.keeps_sent;
-        let Some(chan) = self.chans.touch(question.chan) else { return };
-        let next = match question.hook {
-            Hook::Backend => Progress::Due(Hook::Plugins),
-            Hook::Plugins => Progress::Allowed,
+    fn apply_hook_response(&mut self, request_id: u64, request: &PendingRequest, response: HookDecision<'_>) {
+        let stores_payload_hash = self.hooks.stores_payload_hash;
+        let Some(channel) = self.channels.mark_dirty(request.channel_index) else { return };
+        let next = match request.hook {
+            Hook::Backend => HookProgress::Next(Hook::Plugins),
+            Hook::Plugins => HookProgress::Allowed,
         };
-        for incoming in chan.incoming.iter_mut().filter(|incoming| incoming.asks(number)) {
-            let progress = match answer {
-                Answer::Allow => next,
-                Answer::Change(payload) if payload.len() <= PAYLOAD_BYTES_MAX => {
-                    incoming.change(payload, keeps_sent);
+        for incoming in channel.incoming.iter_mut().filter(|incoming| incoming.is_waiting_for(request_id)) {
+            let progress = match response {
+                HookDecision::Allow => next,
+                HookDecision::ReplacePayload(payload) if payload.len() <= PAYLOAD_BYTES_MAX => {
+                    incoming.replace_payload(payload, stores_payload_hash);
                     next
                 }
                 // A message that is not sent must not look like success.
-                Answer::Change(_) | Answer::Refuse(Reason::SUCCESS) => Progress::Refused(Reason::SYSTEM_ERROR),
-                Answer::Refuse(reason) => Progress::Refused(reason),
+                HookDecision::ReplacePayload(_) | HookDecision::Refuse(Reason::SUCCESS) => HookProgress::Refused(Reason::SYSTEM_ERROR),
+                HookDecision::Refuse(reason) => HookProgress::Refused(reason),
             };
-            incoming.hooked().progress = progress;
+            incoming.hook_state_mut().progress = progress;
         }
     }
 
-    /// Ends questions that a hook has not answered in time, or that block a move of buckets. Their messages get the default answer
-    /// (`Hooks::silence`).
-    pub(super) fn expire_questions(&mut self, now: Now, out: &mut impl Out) {
-        if matches!(self.hooks.plugin_host, PluginHost::Awaited(_)) && !self.hooks.plugin_host.is_awaited(now) {
+    /// Ends hook requests that have timed out, or that block a move of buckets. Their messages get the default response
+    /// (`Hooks::default_response`).
+    pub(super) fn expire_hook_requests(&mut self, now: Now, output: &mut impl Output) {
+        if matches!(self.hooks.plugin_host, PluginHostState::Waiting(_)) && !self.hooks.plugin_host.is_waiting(now) {
             tracing::warn!("the plugin host has not reported its plugins: until it does, messages bypass optional plugins");
-            self.ask_plugins(false);
+            self.set_plugins_enabled(false);
         }
-        let is_over = |question: &Question| question.until_ms <= now.mono_ms || self.is_in_the_way(question.chan, question.asked_ms, now);
-        let late: Vec<u64> = self.hooks.open.iter().filter(|(_, question)| is_over(question)).map(|(number, _)| *number).collect();
-        for number in late {
-            let Some(question) = self.hooks.open.remove(&number) else { continue };
-            self.counts.unanswered += 1;
-            if question.until_ms > now.mono_ms {
-                tracing::debug!(number, "a message stops waiting for its hook, because buckets are moving");
-            } else if let Some(suppressed) = UNANSWERED.pass() {
-                let who = if question.hook == Hook::Backend { "api" } else { "plugin host" };
+        let is_expired = |request: &PendingRequest| {
+            request.deadline_ms <= now.mono_ms || self.is_overdue_for_move(request.channel_index, request.sent_ms, now)
+        };
+        let expired: Vec<u64> =
+            self.hooks.in_flight.iter().filter(|(_, request)| is_expired(request)).map(|(request_id, _)| *request_id).collect();
+        for request_id in expired {
+            let Some(request) = self.hooks.in_flight.remove(&request_id) else { continue };
+            self.counts.hook_timeouts += 1;
+            if request.deadline_ms > now.mono_ms {
+                tracing::debug!(request_id, "a message stops waiting for its hook, because buckets are moving");
+            } else if let Some(suppressed) = TIMEOUT_LOG.check() {
+                let who = if request.hook == Hook::Backend { "api" } else { "plugin host" };
                 tracing::error!(who, suppressed, "a hook request timed out: see the log of the process named in `who`");
             }
-            out.answered(question.hook, question.ticket);
-            let silence = self.hooks.silence(question.hook);
-            self.take_answer(number, &question, silence);
+            output.settle_request(request.hook, request.ticket);
+            let default_response = self.hooks.default_response(request.hook);
+            self.apply_hook_response(request_id, &request, default_response);
         }
     }
 }

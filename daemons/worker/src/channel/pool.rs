@@ -1,56 +1,56 @@
-//! Connects the decisions of [`Channels`] to the event loop of the pool. Also reads the list of system accounts and saves cursors periodically.
+//! Connects the decisions of [`ChannelWorker`] to the event loop of the pool. Also reads the list of system accounts and saves cursors periodically.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use tokio::sync::oneshot;
 use tokio::time::Instant;
-use wk_link::sender::{Lost, Poisoned};
+use wk_link::sender::{LostItem, PoisonedItem};
 use wk_link::{Delivery, Kind};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::worker::v1::{TagsReply, TagsRequest};
 use wk_rpc::{Row, Table};
 use wk_types::{ChannelType, Daemon, Incarnation, Pool, features};
 
-use super::calls::{Call, Caller, Reply};
-use super::handle::Channels;
-use super::members::Members;
-use super::out::Links;
-use super::stream::handle::Streams;
+use super::calls::{Call, ClusterCaller, Reply};
+use super::handler::ChannelWorker;
+use super::member_change::MemberChange;
+use super::output::Links;
+use super::stream::handler::Streams;
 use crate::fault::Fault;
-use crate::limits::{CURSOR_SAVE, SYSTEM_UIDS_REFRESH};
+use crate::limits::{CURSOR_SAVE_INTERVAL, SYSTEM_UIDS_TTL};
 use crate::metrics::ChannelMetrics;
 use crate::origin::{Now, Origin, Sender};
 use crate::peers::Peers;
-use crate::pool::{Calls, Decisions};
-use crate::rpc::changes::Changes;
-use crate::state::State;
+use crate::pool::{Calls, PoolHandler};
+use crate::rpc::changes::ChangeTracker;
+use crate::state::PoolState;
 
 /// Control calls, and reports of activations.
 #[derive(Debug)]
-pub enum Ask {
+pub enum Control {
     /// Rows or lists of these channels have changed in the cluster.
-    Changed(Vec<(String, ChannelType)>, Members, oneshot::Sender<()>),
-    /// Cursors are loaded. Number of the activation, number of groups, and where the distribution of each gained bucket continues.
-    Started(u64, u32, Vec<(u16, u64)>),
-    /// Distribute journal entries again. Answered when there is room for more.
-    Journal(Vec<pb::JournalEntry>, oneshot::Sender<()>),
-    /// Journals are read. Number of the activation, and buckets to open.
-    Opened(u64, Vec<u16>),
+    Invalidate(Vec<(String, ChannelType)>, MemberChange, oneshot::Sender<()>),
+    /// Cursors are loaded. Id of the activation, number of groups, and where the distribution of each gained bucket continues.
+    CursorsLoaded(u64, u32, Vec<(u16, u64)>),
+    /// Distribute journal entries again. Answered when there is capacity for more.
+    ReplayJournal(Vec<pb::JournalEntry>, oneshot::Sender<()>),
+    /// Journals are read. Id of the activation, and buckets to open.
+    OpenBuckets(u64, Vec<u16>),
     /// Save the cursors now, also those of idle buckets. Answered after the attempt.
     SaveCursors(oneshot::Sender<()>),
     /// Read the current state of these streams.
-    Events(pb::EventsRequest, oneshot::Sender<pb::EventsReply>),
+    ReadStreams(pb::EventsRequest, oneshot::Sender<pb::EventsReply>),
     /// The system accounts have changed. Answered after a read of the list that began after this request.
     ReloadSystemUids(oneshot::Sender<()>),
-    /// Rows and lists of any channel or person may have changed.
-    Forget(oneshot::Sender<()>),
+    /// Rows and lists of any channel or user may have changed.
+    InvalidateAll(oneshot::Sender<()>),
     /// Return the cached lists of receivers.
-    Tags(TagsRequest, oneshot::Sender<TagsReply>),
+    ListTags(TagsRequest, oneshot::Sender<TagsReply>),
 }
 
 /// Once in this many saves, the cursors of idle buckets are advanced too.
-const ALL_CURSORS_EVERY: u64 = 120;
+const SAVES_PER_FULL_SAVE: u64 = 120;
 
 /// Channel pool.
 #[derive(Debug)]
@@ -60,187 +60,191 @@ pub struct ChannelPool {
     /// Incarnation of this worker.
     pub incarnation: Incarnation,
     /// Changes of rows in progress.
-    pub changes: Changes,
-    pub channels: Channels,
+    pub changes: ChangeTracker,
+    pub worker: ChannelWorker,
     /// Streams: messages whose text arrives piece by piece in events.
     pub streams: Streams,
     pub links: Links,
     /// Starts calls to the cluster.
-    pub caller: Caller,
+    pub caller: ClusterCaller,
     /// Readiness and counts, read by the process.
-    pub state: Arc<State>,
+    pub state: Arc<PoolState>,
     pub metrics: ChannelMetrics,
     /// Fault injection for tests.
     pub fault: Fault,
     /// State of the periodic work.
-    pub run: Run,
+    pub background: BackgroundState,
 }
 
 /// State of the periodic work.
 #[derive(Debug, Default)]
-pub struct Run {
-    saving: bool,
-    saves: u64,
+pub struct BackgroundState {
+    is_saving: bool,
+    save_count: u64,
     last_save: Option<Instant>,
-    last_system: Option<Instant>,
+    last_system_load: Option<Instant>,
     /// The system accounts are being read. There is one read at a time, so that an older list never replaces a newer one.
-    system_reading: bool,
-    /// Callers that wait for the next read (`system_wanted`), and callers that wait for the read in progress (`system_waiting`).
-    system_wanted: Vec<oneshot::Sender<()>>,
-    system_waiting: Vec<oneshot::Sender<()>>,
-    /// Readers of the journal that wait for room.
-    journal: Vec<oneshot::Sender<()>>,
-    /// Callers that wait for the next save of cursors (`flush`), and callers that wait for the save in progress (`flushing`).
-    flush: Vec<oneshot::Sender<()>>,
-    flushing: Vec<oneshot::Sender<()>>,
+    is_loading_system: bool,
+    /// Callers that wait for the next read (`next_load_waiters`), and callers that wait for the read in progress (`load_waiters`).
+    next_load_waiters: Vec<oneshot::Sender<()>>,
+    load_waiters: Vec<oneshot::Sender<()>>,
+    /// Readers of the journal that wait for capacity.
+    journal_waiters: Vec<oneshot::Sender<()>>,
+    /// Callers that wait for the next save of cursors (`next_save_waiters`), and callers that wait for the save in progress (`save_waiters`).
+    next_save_waiters: Vec<oneshot::Sender<()>>,
+    save_waiters: Vec<oneshot::Sender<()>>,
     /// Epoch of the first node table.
-    born: Option<u64>,
+    first_epoch: Option<u64>,
     /// Epoch at which this worker last gained buckets. When the number of workers changes, a slot either gains or loses buckets, never both
     /// (rendezvous hashing). So requests for lost buckets carry a lower epoch than those of the new owner.
-    gained: u64,
+    last_gain_epoch: u64,
     /// Buckets are leaving this worker, so cursors are saved as soon as they change.
-    giving: bool,
+    is_releasing_buckets: bool,
 }
 
-impl Decisions for ChannelPool {
-    type Ask = Ask;
+impl PoolHandler for ChannelPool {
+    type Control = Control;
     type Reply = Reply;
 
     fn peers(&mut self) -> &mut Peers {
         &mut self.links.peers
     }
 
-    fn table(&mut self, table: &Table, _: &Table, now: Now) {
+    fn on_table(&mut self, table: &Table, _: &Table, now: Now) {
         if table.epoch > 0 {
-            self.run.born.get_or_insert(table.owner_epoch());
-            self.channels.plugin_host(table.instances_of(Daemon::PluginHost).any(Row::dialable), now);
+            self.background.first_epoch.get_or_insert(table.owner_epoch());
+            self.worker.set_plugin_host_running(table.instances_of(Daemon::PluginHost).any(Row::is_dialable), now);
         }
-        self.run.giving = table.held(self.caller.me.daemon);
-        self.share_streams(table);
-        self.channels.note_move(table, now);
-        if self.channels.table(table, self.caller.me.place(), &mut self.links) {
-            self.run.gained = table.owner_epoch();
+        self.background.is_releasing_buckets = table.is_pool_held(self.caller.instance.daemon);
+        self.update_stream_ownership(table);
+        self.worker.track_move(table, now);
+        if self.worker.on_table(table, self.caller.instance.process_addr(), &mut self.links) {
+            self.background.last_gain_epoch = table.owner_epoch();
         }
     }
 
-    /// A stopping pool still accepts answers of hooks and backends, because messages in progress wait for them.
-    fn finishes(kind: Kind) -> bool {
+    /// A stopping pool still accepts responses of hooks and backends, because messages in progress wait for them.
+    fn accepts_in_drain(kind: Kind) -> bool {
         matches!(kind, Kind::Verdict | Kind::Pulled)
     }
 
-    fn met(&mut self, sender: Sender) {
-        self.channels.met(sender);
+    fn on_new_sender(&mut self, sender: Sender) {
+        self.worker.on_new_sender(sender);
     }
 
-    fn deliver(&mut self, sender: Sender, item: Delivery, now: Now) {
+    fn on_item(&mut self, sender: Sender, item: Delivery, now: Now) {
         self.fault.check(&item.body);
         match item.kind {
-            Kind::Event => self.stream_event(sender, &item, now),
-            Kind::MessagesDeleted => self.messages_deleted(sender, &item),
-            _ => self.channels.deliver(sender, item, now, &mut self.links),
+            Kind::Event => self.on_stream_event(sender, &item, now),
+            Kind::MessagesDeleted => self.on_messages_deleted(sender, &item),
+            _ => self.worker.on_item(sender, item, now, &mut self.links),
         }
     }
 
-    fn done(&mut self, tokens: &[u64]) {
+    fn on_settled(&mut self, tokens: &[u64]) {
         for token in tokens {
-            if let Some(delivers) = Channels::delivers_of(*token) {
-                self.channels.deliver_done(delivers, &mut self.links);
+            if let Some(slot) = ChannelWorker::token_to_slot(*token) {
+                self.worker.on_deliver_settled(slot, &mut self.links);
             } else if let Some(origin) = Origin::from_token(*token) {
                 self.links.peers.settle(origin);
             }
         }
     }
 
-    fn lost(&mut self, lost: Vec<Lost>) {
-        for item in lost {
+    fn on_lost(&mut self, lost_item: Vec<LostItem>) {
+        for item in lost_item {
             if item.kind == Kind::Deliver {
-                self.channels.deliver_back(item);
+                self.worker.on_deliver_lost(item);
             } else {
-                self.done(&[item.token]);
+                self.on_settled(&[item.token]);
             }
         }
     }
 
     /// Settles an item that has crashed two receivers, so that nothing waits for it. If the item is a Deliver, its users do not get it. If it is a
     /// SENDACK, the client has lost its connection in the crash anyway.
-    fn poisoned(&mut self, item: &Poisoned) {
-        self.done(&[item.token]);
+    fn on_poisoned(&mut self, item: &PoisonedItem) {
+        self.on_settled(&[item.token]);
     }
 
-    fn ask(&mut self, ask: Ask, now: Now) {
-        match ask {
-            Ask::Changed(channels, members, reply) => {
+    fn on_control(&mut self, call: Control, now: Now) {
+        match call {
+            Control::Invalidate(channels, change, reply_tx) => {
                 for (id, kind) in channels {
                     if id.is_empty() {
-                        self.run.last_system = None;
+                        self.background.last_system_load = None;
                     }
-                    self.channels.changed(&id, kind, &members);
+                    self.worker.invalidate(&id, kind, &change);
                 }
-                tell(&mut vec![reply]);
+                notify_all(&mut vec![reply_tx]);
             }
-            Ask::Forget(reply) => {
-                self.channels.forget();
-                tell(&mut vec![reply]);
+            Control::InvalidateAll(reply_tx) => {
+                self.worker.invalidate_all();
+                notify_all(&mut vec![reply_tx]);
             }
-            Ask::Started(activation, groups, starts) => self.channels.started(activation, groups, &starts),
-            Ask::Journal(entries, reply) => {
+            Control::CursorsLoaded(activation_id, group_count, start_indexes) => {
+                self.worker.on_cursors_loaded(activation_id, group_count, &start_indexes)
+            }
+            Control::ReplayJournal(entries, reply_tx) => {
                 for entry in entries {
-                    self.channels.replay(&entry, now);
+                    self.worker.replay(&entry, now);
                 }
-                self.run.journal.push(reply);
+                self.background.journal_waiters.push(reply_tx);
             }
-            Ask::Opened(activation, buckets) => self.channels.open(activation, &buckets),
-            Ask::SaveCursors(reply) => {
+            Control::OpenBuckets(activation_id, buckets) => self.worker.open_buckets(activation_id, &buckets),
+            Control::SaveCursors(reply_tx) => {
                 self.streams.save_now();
-                self.run.flush.push(reply);
+                self.background.next_save_waiters.push(reply_tx);
             }
             // An error means that the caller has given up, which is harmless.
-            Ask::Tags(request, reply) => drop(reply.send(self.channels.chans.tags(&request, now))),
-            Ask::Events(request, reply) => drop(reply.send(self.read_streams(request))),
-            Ask::ReloadSystemUids(reply) => {
-                self.run.system_wanted.push(reply);
-                self.run.last_system = None;
+            Control::ListTags(request, reply_tx) => drop(reply_tx.send(self.worker.channels.list_tags(&request, now))),
+            Control::ReadStreams(request, reply_tx) => drop(reply_tx.send(self.read_streams(request))),
+            Control::ReloadSystemUids(reply_tx) => {
+                self.background.next_load_waiters.push(reply_tx);
+                self.background.last_system_load = None;
             }
         }
     }
 
-    fn reply(&mut self, reply: Reply, now: Now) {
+    fn on_reply(&mut self, reply: Reply, now: Now) {
         match reply {
-            Reply::Lookup(load, answers) => self.channels.loaded(load, answers),
-            Reply::Members(chan, epoch, members) => self.channels.members(chan, epoch, members, now),
-            Reply::SystemUids(uids) => self.system_uids(uids),
-            Reply::Conversations(request, made) => self.channels.named_made(request, made, now, &mut self.links),
-            Reply::Append(request, result) => self.channels.appended(request, result, now, &mut self.links),
-            Reply::Saved(cursors, saved) => {
-                self.run.saving = false;
-                if saved {
-                    self.channels.buckets.cursors_saved(&cursors);
-                }
-                tell(&mut self.run.flushing);
+            Reply::Lookup(request_id, responses) => self.worker.on_lookup_done(request_id, responses),
+            Reply::Members(channel_index, epoch, members) => self.worker.on_members_loaded(channel_index, epoch, members, now),
+            Reply::SystemUids(uids) => self.on_system_uids(uids),
+            Reply::ConversationsCreated(request_id, created) => {
+                self.worker.on_conversations_created(request_id, created, now, &mut self.links)
             }
-            Reply::Streams(..) | Reply::MessageCompleted(..) | Reply::StreamsSaved(..) => self.stream_reply(reply, now),
+            Reply::Append(request_id, result) => self.worker.on_append_reply(request_id, result, now, &mut self.links),
+            Reply::CursorsSaved(cursors, saved) => {
+                self.background.is_saving = false;
+                if saved {
+                    self.worker.buckets.mark_cursors_saved(&cursors);
+                }
+                notify_all(&mut self.background.save_waiters);
+            }
+            Reply::StreamsLoaded(..) | Reply::MessageCompleted(..) | Reply::StreamsSaved(..) => self.on_stream_reply(reply, now),
             Reply::Activated => {}
         }
     }
 
-    fn tick(&mut self, now: Now) {
-        self.channels.tick(now, &mut self.links);
+    fn on_tick(&mut self, now: Now) {
+        self.worker.tick(now, &mut self.links);
         self.streams.tick(now);
         let instant = Instant::now();
-        let due = |last: Option<Instant>, period| last.is_none_or(|l| instant.duration_since(l) >= period);
-        if !self.run.system_reading && due(self.run.last_system, SYSTEM_UIDS_REFRESH) {
-            self.run.last_system = Some(instant);
-            self.run.system_reading = true;
-            self.run.system_waiting.append(&mut self.run.system_wanted);
-            self.links.calls.push(Call::SystemUids);
+        let is_due = |last: Option<Instant>, period| last.is_none_or(|last_run| instant.duration_since(last_run) >= period);
+        if !self.background.is_loading_system && is_due(self.background.last_system_load, SYSTEM_UIDS_TTL) {
+            self.background.last_system_load = Some(instant);
+            self.background.is_loading_system = true;
+            self.background.load_waiters.append(&mut self.background.next_load_waiters);
+            self.links.calls.push(Call::LoadSystemUids);
         }
-        if due(self.run.last_save, CURSOR_SAVE) {
-            self.run.saves += 1;
-            self.save_cursors(self.run.saves.is_multiple_of(ALL_CURSORS_EVERY));
+        if is_due(self.background.last_save, CURSOR_SAVE_INTERVAL) {
+            self.background.save_count += 1;
+            self.save_cursors(self.background.save_count.is_multiple_of(SAVES_PER_FULL_SAVE));
         }
         let unsettled = self.links.peers.unsettled();
-        self.state.unsettled.store(u64::try_from(self.channels.under_way()).unwrap_or(0), Ordering::Relaxed);
-        self.metrics.update(&self.channels, &self.streams, unsettled);
+        self.state.unsettled.store(u64::try_from(self.worker.in_flight()).unwrap_or(0), Ordering::Relaxed);
+        self.metrics.update(&self.worker, &self.streams, unsettled);
     }
 
     fn save_now(&mut self) {
@@ -248,43 +252,43 @@ impl Decisions for ChannelPool {
     }
 
     fn flush(&mut self, calls: &Calls<Reply>, now: Now) {
-        let features = self.caller.cluster.features();
-        self.channels.make_conversations(features >= features::CONVERSATIONS);
-        self.channels.keep_sent(features >= features::RETENTION);
-        self.channels.complete_streams(features >= features::EDITS);
+        let features = self.caller.cluster.feature_level();
+        self.worker.set_creates_conversations(features >= features::CONVERSATIONS);
+        self.worker.set_stores_payload_hash(features >= features::RETENTION);
+        self.worker.set_completes_streams(features >= features::EDITS);
         self.flush_streams(now);
-        self.channels.unblock_all(now, &mut self.links);
-        self.channels.flush(now, &mut self.links);
-        self.let_journal_go_on();
+        self.worker.unblock_all(now, &mut self.links);
+        self.worker.flush(now, &mut self.links);
+        self.resume_journal_readers();
         self.flush_cursors();
-        if self.run.giving {
+        if self.background.is_releasing_buckets {
             self.save_cursors(false);
         }
         let owner = self.owner();
         for call in self.links.calls.drain(..) {
-            calls.push(self.caller.make(call, owner));
+            calls.push(self.caller.start(call, owner));
         }
     }
 
     fn is_ready(&self) -> bool {
-        self.channels.buckets.are_open()
+        self.worker.buckets.are_all_open()
     }
 
-    fn has_let_go(&self, table: &Table) -> bool {
-        let pushes = if table.is_moving(Daemon::Worker(Pool::Push)) { self.links.pushes.owed() } else { 0 };
-        let me = self.caller.me.daemon;
-        let streams = !table.held(me) || self.streams.is_idle(|bucket| table.moves(me, bucket));
-        streams && self.channels.has_let_go(table, pushes) && self.changes.has_let_go(table, me)
+    fn can_ack_epoch(&self, table: &Table) -> bool {
+        let unsettled_delivers = if table.is_moving(Daemon::Worker(Pool::Push)) { self.links.push_workers.pending_count() } else { 0 };
+        let daemon = self.caller.instance.daemon;
+        let streams_idle = !table.is_pool_held(daemon) || self.streams.is_idle(|bucket| table.is_bucket_moving(daemon, bucket));
+        streams_idle && self.worker.can_move_buckets(table, unsettled_delivers) && self.changes.can_move_buckets(table, daemon)
     }
 
     fn is_idle(&self) -> bool {
-        self.streams.is_idle(|_| true) && self.channels.under_way() == 0 && self.links.owed() == 0
+        self.streams.is_idle(|_| true) && self.worker.in_flight() == 0 && self.links.pending() == 0
     }
 
     /// Saves the cursors of all settled messages.
     async fn finish(&mut self) {
-        let cursors = self.channels.buckets.unsaved_cursors(true);
-        let under_way = self.channels.under_way();
+        let cursors = self.worker.buckets.unsaved_cursors(true);
+        let under_way = self.worker.in_flight();
         if !cursors.is_empty()
             && let Err(err) = self.caller.cluster.save_cursors(cursors).await
         {
@@ -295,68 +299,68 @@ impl Decisions for ChannelPool {
 }
 
 impl ChannelPool {
-    fn let_journal_go_on(&mut self) {
-        if !self.run.journal.is_empty() && self.channels.distribution.has_room() {
-            tell(&mut self.run.journal);
+    fn resume_journal_readers(&mut self) {
+        if !self.background.journal_waiters.is_empty() && self.worker.distribution.has_capacity() {
+            notify_all(&mut self.background.journal_waiters);
         }
     }
 
     /// Handles the system accounts; `None`: they could not be read, and the next tick tries again.
-    fn system_uids(&mut self, uids: Option<Vec<String>>) {
-        self.run.system_reading = false;
+    fn on_system_uids(&mut self, uids: Option<Vec<String>>) {
+        self.background.is_loading_system = false;
         match uids {
             Some(uids) => {
-                self.channels.system_uids(uids);
-                tell(&mut self.run.system_waiting);
+                self.worker.set_system_uids(uids);
+                notify_all(&mut self.background.load_waiters);
             }
             None => {
-                self.run.system_wanted.append(&mut self.run.system_waiting);
-                self.run.last_system = None;
+                self.background.next_load_waiters.append(&mut self.background.load_waiters);
+                self.background.last_system_load = None;
             }
         }
     }
 
     /// Identity for requests to the cluster, which refuses older owners of a bucket.
     fn owner(&self) -> pb::Owner {
-        let epoch = self.run.gained;
+        let epoch = self.background.last_gain_epoch;
         pb::Owner {
-            slot: u32::from(self.caller.me.slot),
+            slot: u32::from(self.caller.instance.slot),
             generation: self.generation,
             epoch,
-            born: self.run.born.unwrap_or(epoch),
+            born: self.background.first_epoch.unwrap_or(epoch),
             incarnation: self.incarnation,
         }
     }
 
     /// Saves cursors that have moved, unless a save is in progress.
-    fn save_cursors(&mut self, all: bool) {
-        if self.run.saving {
+    fn save_cursors(&mut self, include_idle: bool) {
+        if self.background.is_saving {
             return;
         }
-        self.run.last_save = Some(Instant::now());
-        let cursors = self.channels.buckets.unsaved_cursors(all);
+        self.background.last_save = Some(Instant::now());
+        let cursors = self.worker.buckets.unsaved_cursors(include_idle);
         if !cursors.is_empty() {
-            self.run.saving = true;
-            self.links.calls.push(Call::Save(cursors));
+            self.background.is_saving = true;
+            self.links.calls.push(Call::SaveCursors(cursors));
         }
     }
 
     /// Begins the save that a quiesce request waits for, when no other save is in progress.
     fn flush_cursors(&mut self) {
-        if self.run.flush.is_empty() || self.run.saving {
+        if self.background.next_save_waiters.is_empty() || self.background.is_saving {
             return;
         }
-        self.run.flushing.append(&mut self.run.flush);
+        self.background.save_waiters.append(&mut self.background.next_save_waiters);
         self.save_cursors(true);
-        if !self.run.saving {
-            tell(&mut self.run.flushing);
+        if !self.background.is_saving {
+            notify_all(&mut self.background.save_waiters);
         }
     }
 }
 
-/// Answers waiting callers. Those that have given up are ignored.
-fn tell(waiting: &mut Vec<oneshot::Sender<()>>) {
-    for waiter in waiting.drain(..) {
+/// Responds to waiting callers. Those that have given up are ignored.
+fn notify_all(waiters: &mut Vec<oneshot::Sender<()>>) {
+    for waiter in waiters.drain(..) {
         if waiter.send(()).is_err() {
             tracing::debug!("the caller has given up");
         }

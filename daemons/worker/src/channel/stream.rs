@@ -1,7 +1,7 @@
 //! Streams: messages whose text arrives piece by piece in events (`docs/protocol/semantics.md` §13).
 //!
-//! [`state`] applies events, [`payload`] parses their JSON, [`push`] encodes them for clients. [`session`] is one stream in memory, [`handle`]
-//! holds all of them. [`save`] decides when they are saved, [`store`] reads them, [`pool`] carries out the decisions. [`complete`] writes the text of
+//! [`state`] applies events, [`payload`] parses their JSON, [`event_data`] encodes them for clients. [`session`] is one stream in memory, [`handler`]
+//! holds all of them. [`save_queue`] decides when they are saved, [`store`] reads them, [`pool`] carries out the decisions. [`completion`] writes the text of
 //! a stream that ends into its message.
 //!
 //! Invariants
@@ -10,12 +10,12 @@
 //! - Deltas (pieces of text) are sent to clients at once. Other events are sent after they are saved. Clients get all events in order.
 //! - Each save has the next revision of its stream, and the cluster refuses any other. So a late save of a former owner overwrites nothing.
 
-pub mod complete;
-pub mod handle;
+pub mod completion;
+mod event_data;
+pub mod handler;
 mod payload;
 mod pool;
-mod push;
-mod save;
+mod save_queue;
 mod session;
 mod state;
 pub mod store;

@@ -1,4 +1,4 @@
-//! Cluster calls that conversations need. A trait, so that tests can simulate a cluster that is slow, loses answers, or crashes.
+//! Cluster calls that conversations need. A trait, so that tests can simulate a cluster that is slow, loses responses, or crashes.
 
 use std::fmt::Debug;
 
@@ -7,33 +7,33 @@ use tonic::Status;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Code;
 use wk_rpc::status::code_of;
-use wk_rpc::{CallError, ClusterData};
+use wk_rpc::{CallError, ClusterDataClient};
 use wk_types::channel::CMD_SUFFIX;
 
 use crate::limits::{LOOKUP_QUERIES_MAX, PROPOSE_COMMANDS_MAX};
 use crate::rpc::propose;
 
-/// Calls as in [`ClusterData`].
-pub trait Cluster: Clone + Debug + Send + Sync + 'static {
-    /// See [`ClusterData::features`].
+/// Calls as in [`ClusterDataClient`].
+pub trait ClusterClient: Clone + Debug + Send + Sync + 'static {
+    /// See [`ClusterDataClient::features`].
     fn features(&self) -> u32;
-    /// See [`ClusterData::ready`].
+    /// See [`ClusterDataClient::ready`].
     fn ready(&self) -> impl Future<Output = ()> + Send;
-    /// See [`ClusterData::propose`].
+    /// See [`ClusterDataClient::propose`].
     fn propose(&self, commands: Vec<pb::Command>) -> impl Future<Output = Result<u64, CallError>> + Send;
-    /// See [`ClusterData::lookup`].
+    /// See [`ClusterDataClient::lookup`].
     fn lookup(&self, queries: Vec<pb::Query>) -> impl Future<Output = Result<Vec<pb::Answer>, CallError>> + Send;
-    /// See [`ClusterData::scan`].
+    /// See [`ClusterDataClient::scan`].
     fn scan(&self, request: pb::ScanRequest) -> impl Future<Output = Result<pb::ScanReply, CallError>> + Send;
-    /// See [`ClusterData::owed`].
-    fn owed(&self, buckets: Vec<u32>) -> impl Future<Output = Result<pb::OwedReply, CallError>> + Send;
-    /// See [`ClusterData::channels`].
-    fn channels(&self, request: pb::ChannelsRequest) -> impl Future<Output = Result<pb::ChannelsReply, CallError>> + Send;
+    /// See [`ClusterDataClient::pending_updates`].
+    fn pending_updates(&self, buckets: Vec<u32>) -> impl Future<Output = Result<pb::OwedReply, CallError>> + Send;
+    /// See [`ClusterDataClient::channels`].
+    fn list_channels(&self, request: pb::ChannelsRequest) -> impl Future<Output = Result<pb::ChannelsReply, CallError>> + Send;
 }
 
-impl Cluster for ClusterData {
+impl ClusterClient for ClusterDataClient {
     fn features(&self) -> u32 {
-        Self::features(self)
+        Self::feature_level(self)
     }
 
     fn ready(&self) -> impl Future<Output = ()> + Send {
@@ -52,70 +52,73 @@ impl Cluster for ClusterData {
         Self::scan(self, request)
     }
 
-    fn owed(&self, buckets: Vec<u32>) -> impl Future<Output = Result<pb::OwedReply, CallError>> + Send {
-        Self::owed(self, buckets)
+    fn pending_updates(&self, buckets: Vec<u32>) -> impl Future<Output = Result<pb::OwedReply, CallError>> + Send {
+        Self::pending_updates(self, buckets)
     }
 
-    fn channels(&self, request: pb::ChannelsRequest) -> impl Future<Output = Result<pb::ChannelsReply, CallError>> + Send {
+    fn list_channels(&self, request: pb::ChannelsRequest) -> impl Future<Output = Result<pb::ChannelsReply, CallError>> + Send {
         Self::channels(self, request)
     }
 }
 
 /// Reads all members of a list.
-pub async fn members(cluster: &impl Cluster, list: pb::ListKey) -> Result<Vec<String>, CallError> {
-    let mut all = Vec::new();
+pub async fn read_members(cluster: &impl ClusterClient, list: pb::ListKey) -> Result<Vec<String>, CallError> {
+    let mut members = Vec::new();
     loop {
-        let after = all.last().cloned().unwrap_or_default();
-        let page = cluster.scan(pb::ScanRequest { list: Some(list.clone()), after, limit: crate::limits::SCAN_MEMBERS }).await?;
-        let empty = page.members.is_empty();
-        all.extend(page.members.into_iter().map(|m| m.uid));
-        if !page.more || empty {
-            return Ok(all);
+        let after = members.last().cloned().unwrap_or_default();
+        let page = cluster.scan(pb::ScanRequest { list: Some(list.clone()), after, limit: crate::limits::SCAN_PAGE_MEMBERS }).await?;
+        let is_empty = page.members.is_empty();
+        members.extend(page.members.into_iter().map(|member| member.uid));
+        if !page.more || is_empty {
+            return Ok(members);
         }
     }
 }
 
 /// Reads for each user whether they are on the member list of the channel.
-pub async fn are_members(cluster: &impl Cluster, channel: Option<&pb::ChannelRef>, uids: &[String]) -> Result<Vec<bool>, CallError> {
+pub async fn are_members(cluster: &impl ClusterClient, channel: Option<&pb::ChannelRef>, uids: &[String]) -> Result<Vec<bool>, CallError> {
     let list = Some(pb::ListKey { list: pb::List::Subscribers.into(), channel: channel.cloned() });
     let query = |uid: &String| pb::Query { of: Some(pb::query::Of::Contains(pb::MemberKey { list: list.clone(), member: uid.clone() })) };
-    let mut all = Vec::with_capacity(uids.len());
-    for part in uids.chunks(LOOKUP_QUERIES_MAX) {
-        for answer in cluster.lookup(part.iter().map(query).collect()).await? {
-            match answer.error {
+    let mut is_member = Vec::with_capacity(uids.len());
+    for chunk in uids.chunks(LOOKUP_QUERIES_MAX) {
+        for response in cluster.lookup(chunk.iter().map(query).collect()).await? {
+            match response.error {
                 // The change of the list reports an invalid uid.
-                Some(error) if error.code().retryable() => return Err(error.into()),
-                _ => all.push(answer.number > 0),
+                Some(error) if error.code().is_retryable() => return Err(error.into()),
+                _ => is_member.push(response.number > 0),
             }
         }
     }
-    Ok(all)
+    Ok(is_member)
 }
 
 /// Reads the last sequences of channels and of their command logs.
-pub async fn last_seqs(cluster: &impl Cluster, channels: &[pb::ChannelRef]) -> Result<Vec<(u32, u32)>, CallError> {
+pub async fn last_seqs(cluster: &impl ClusterClient, channels: &[pb::ChannelRef]) -> Result<Vec<(u32, u32)>, CallError> {
     let query = |id: String, r#type| pb::Query { of: Some(pb::query::Of::LastSeq(pb::ChannelRef { id, r#type })) };
-    let both = |c: &pb::ChannelRef| [query(c.id.clone(), c.r#type), query(format!("{}{CMD_SUFFIX}", c.id), c.r#type)];
-    let answers = cluster.lookup(channels.iter().flat_map(both).collect()).await?;
-    let seqs = answers.into_iter().map(|answer| answer.error.map_or(Ok(position(answer.number)), |error| Err(CallError::from(error))));
+    let log_pair = |channel: &pb::ChannelRef| {
+        [query(channel.id.clone(), channel.r#type), query(format!("{}{CMD_SUFFIX}", channel.id), channel.r#type)]
+    };
+    let responses = cluster.lookup(channels.iter().flat_map(log_pair).collect()).await?;
+    let seqs =
+        responses.into_iter().map(|response| response.error.map_or(Ok(seq_to_u32(response.number)), |error| Err(CallError::from(error))));
     let seqs: Vec<u32> = seqs.collect::<Result<_, _>>()?;
-    Ok(seqs.chunks(2).map(|both| (both.first().copied().unwrap_or(0), both.last().copied().unwrap_or(0))).collect())
+    Ok(seqs.chunks(2).map(|log_pair| (log_pair.first().copied().unwrap_or(0), log_pair.last().copied().unwrap_or(0))).collect())
 }
 
 /// Changes conversations in order. A change that the cluster refuses permanently is skipped, so that nothing waits for it forever.
 ///
 /// # Errors
-/// Some changes were not made by `until`.
-pub async fn make(cluster: &impl Cluster, changes: &[pb::Command], until: Instant) -> Result<(), Status> {
-    let mut parts: Vec<&[pb::Command]> = changes.chunks(PROPOSE_COMMANDS_MAX).rev().collect();
-    while let Some(part) = parts.pop() {
-        match (propose(cluster, part.to_vec(), until).await, part) {
-            (Err(err), [one]) if is_refused(&err) => tracing::warn!(%err, uid = one.routing_id, "a conversation cannot be made"),
-            (Err(err), many) if is_refused(&err) => {
-                let (first, rest) = many.split_at(many.len() / 2);
-                parts.extend([rest, first]);
+/// Some changes were not made by `deadline`.
+pub async fn apply_changes(cluster: &impl ClusterClient, changes: &[pb::Command], deadline: Instant) -> Result<(), Status> {
+    let mut batches: Vec<&[pb::Command]> = changes.chunks(PROPOSE_COMMANDS_MAX).rev().collect();
+    while let Some(batch) = batches.pop() {
+        match (propose(cluster, batch.to_vec(), deadline).await, batch) {
+            (Err(err), [command]) if is_refused(&err) => tracing::warn!(%err, uid = command.routing_id, "a conversation cannot be made"),
+            (Err(err), commands) if is_refused(&err) => {
+                let (first, rest) = commands.split_at(commands.len() / 2);
+                batches.extend([rest, first]);
             }
-            (made, _) => drop(made?),
+            (result, _) => drop(result?),
         }
     }
     Ok(())
@@ -126,6 +129,6 @@ fn is_refused(err: &Status) -> bool {
 }
 
 /// Converts a sequence to the 32 bits that conversations store. Sequences of a channel end at `u32::MAX`.
-pub fn position(seq: u64) -> u32 {
+pub fn seq_to_u32(seq: u64) -> u32 {
     u32::try_from(seq).unwrap_or(u32::MAX)
 }

@@ -17,47 +17,53 @@ use wk_proto::cluster::v1::{Code, How, Kinds, List};
 use wk_proto::worker::v1::RebuildConversationsReply as Progress;
 use wk_rpc::limits::CONTROL_DEADLINE;
 use wk_rpc::status::with_code;
-use wk_rpc::{ClusterData, TableWatch};
+use wk_rpc::{ClusterDataClient, TableWatch};
 use wk_types::channel::{CMD_SUFFIX, SYSTEM_UID, person_peer};
 use wk_types::features::CONVERSATIONS;
 use wk_types::{Bucket, ChannelType};
 
-use super::cluster::{Cluster, last_seqs, make, members};
-use super::ledger::Ledger;
+use super::cluster::{ClusterClient, apply_changes, last_seqs, read_members};
+use super::pending_updates::PendingUpdates;
 use super::rules;
-use crate::limits::{PROPOSE_COMMANDS_MAX, REBUILD_AFTER, REBUILD_AGAIN, REBUILD_PAGE, REBUILD_ROW};
+use crate::limits::{PROPOSE_COMMANDS_MAX, REBUILD_PAGE_CHANNELS, REBUILD_RETRY_DELAY, REBUILD_START_DELAY, REBUILD_TIME_PER_ROW};
 use crate::rpc::{propose, to_status};
 
 /// Id of the rows that mark finished buckets.
-const NOTES: &str = "conversations";
+const MARKER_ROW_ID: &str = "conversations";
 /// Number of buckets that are marked with one request.
-const NOTED_TOGETHER: usize = 128;
+const MARKER_BATCH_SIZE: usize = 128;
 /// Shortest sleep. Shorter pauses are added up until they reach it.
-const PAUSE_MIN: Duration = Duration::from_millis(10);
+const SLEEP_MIN: Duration = Duration::from_millis(10);
 
 /// Rebuild job of a channel worker. Cheap to clone.
 #[derive(Debug)]
-pub struct Rebuild<C = ClusterData> {
-    ledger: Ledger<C>,
+pub struct RebuildJob<C = ClusterDataClient> {
+    pending_updates: PendingUpdates<C>,
     /// Value of `conversation.on`.
-    on: bool,
-    /// Allow lists of persons are not checked. If this is false, the entries of these lists create the chats of person channels.
-    person_allow_off: bool,
+    enabled: bool,
+    /// Allow lists of users are not checked. If this is false, the entries of these lists create the chats of person channels.
+    person_allow_list_off: bool,
     progress: Arc<Mutex<Progress>>,
     wake: Arc<Notify>,
 }
 
-impl<C> Clone for Rebuild<C> {
+impl<C> Clone for RebuildJob<C> {
     fn clone(&self) -> Self {
         let (progress, wake) = (Arc::clone(&self.progress), Arc::clone(&self.wake));
-        Self { ledger: self.ledger.clone(), on: self.on, person_allow_off: self.person_allow_off, progress, wake }
+        Self {
+            pending_updates: self.pending_updates.clone(),
+            enabled: self.enabled,
+            person_allow_list_off: self.person_allow_list_off,
+            progress,
+            wake,
+        }
     }
 }
 
-impl<C: Cluster> Rebuild<C> {
-    /// Creates the job for the buckets of `ledger`.
-    pub fn new(ledger: Ledger<C>, on: bool, person_allow_off: bool) -> Self {
-        Self { ledger, on, person_allow_off, progress: Arc::default(), wake: Arc::default() }
+impl<C: ClusterClient> RebuildJob<C> {
+    /// Creates the job for the buckets of `pending_updates`.
+    pub fn new(pending_updates: PendingUpdates<C>, enabled: bool, person_allow_list_off: bool) -> Self {
+        Self { pending_updates, enabled, person_allow_list_off, progress: Arc::default(), wake: Arc::default() }
     }
 
     #[must_use]
@@ -70,67 +76,67 @@ impl<C: Cluster> Rebuild<C> {
     /// # Errors
     /// Conversations are switched off or not possible yet, or the cluster does not store the request in time.
     pub async fn start(&self) -> Result<Progress, Status> {
-        let until = Instant::now() + CONTROL_DEADLINE;
-        if !self.on {
+        let deadline = Instant::now() + CONTROL_DEADLINE;
+        if !self.enabled {
             return Err(with_code(Code::Rejected, "conversation.on is false: no conversations are made"));
         }
-        if !self.ledger.is_on(until).await? {
+        if !self.pending_updates.is_enabled(deadline).await? {
             return Err(with_code(Code::NotReady, "conversations are made some minutes after the upgrade from a version without them"));
         }
-        let owned = self.ledger.owned();
-        self.note(&owned.iter().copied().collect::<Vec<_>>(), false).await?;
-        self.progress.lock().buckets_left = count(owned.len());
+        let owned = self.pending_updates.owned_buckets();
+        self.set_markers(&owned.iter().copied().collect::<Vec<_>>(), false).await?;
+        self.progress.lock().buckets_left = saturating_u32(owned.len());
         self.wake.notify_one();
         Ok(self.progress())
     }
 
     /// Runs until it is dropped.
     pub async fn run(self, mut table: TableWatch) {
-        let mut done = BTreeSet::new();
-        sleep(REBUILD_AFTER).await;
+        let mut finished = BTreeSet::new();
+        sleep(REBUILD_START_DELAY).await;
         loop {
-            let owned = self.ledger.owned();
-            let again = if owned == done { false } else { self.all(&owned).await.is_none() };
-            done = if again { BTreeSet::new() } else { owned };
+            let owned = self.pending_updates.owned_buckets();
+            let should_retry = if owned == finished { false } else { self.rebuild_all(&owned).await.is_none() };
+            finished = if should_retry { BTreeSet::new() } else { owned };
             // Cancel safe: these futures only wake the loop, and the next round reads the current state.
             tokio::select! {
                 _ = table.changed() => {}
-                () = self.wake.notified() => done.clear(),
-                () = sleep(REBUILD_AGAIN), if again => {}
+                () = self.wake.notified() => finished.clear(),
+                () = sleep(REBUILD_RETRY_DELAY), if should_retry => {}
             }
         }
     }
 
     /// Creates missing conversations in the buckets that are not marked as finished; `None`: the attempt failed and must be retried.
-    async fn all(&self, owned: &BTreeSet<u16>) -> Option<()> {
-        let tried = self.try_all(owned).await;
-        tried.inspect_err(|err| tracing::debug!(%err, "conversations are not rebuilt yet")).ok()
+    async fn rebuild_all(&self, owned: &BTreeSet<u16>) -> Option<()> {
+        let result = self.try_rebuild_all(owned).await;
+        result.inspect_err(|err| tracing::debug!(%err, "conversations are not rebuilt yet")).ok()
     }
 
-    async fn try_all(&self, owned: &BTreeSet<u16>) -> Result<(), Status> {
-        let cluster = self.ledger.cluster();
+    async fn try_rebuild_all(&self, owned: &BTreeSet<u16>) -> Result<(), Status> {
+        let cluster = self.pending_updates.cluster();
         cluster.ready().await;
         if cluster.features() < CONVERSATIONS {
             return Err(with_code(Code::NotReady, "the cluster has no conversations yet"));
         }
-        let note = |bucket: &u16| pb::Query { of: Some(Of::Row(note(*bucket))) };
-        let notes = cluster.lookup(owned.iter().map(note).collect()).await.map_err(|err| to_status(&err))?;
-        let (noted, left): (Vec<_>, Vec<_>) = owned.iter().copied().zip(notes).partition(|(_, answer)| answer.value.is_some());
-        if !self.on {
+        let marker_query = |bucket: &u16| pb::Query { of: Some(Of::Row(marker_key(*bucket))) };
+        let markers = cluster.lookup(owned.iter().map(marker_query).collect()).await.map_err(|err| to_status(&err))?;
+        let (marked, remaining): (Vec<_>, Vec<_>) = owned.iter().copied().zip(markers).partition(|(_, response)| response.value.is_some());
+        if !self.enabled {
             // Remove the marks, so that the missing conversations are created when `conversation.on` is true again.
-            let noted: Vec<u16> = noted.into_iter().map(|(bucket, _)| bucket).collect();
-            return self.note(&noted, false).await;
+            let marked: Vec<u16> = marked.into_iter().map(|(bucket, _)| bucket).collect();
+            return self.set_markers(&marked, false).await;
         }
-        self.progress.lock().buckets_left = count(left.len());
-        let (mut done, mut pause) = (Vec::new(), Duration::ZERO);
-        for (bucket, _) in &left {
-            self.bucket(*bucket, &mut pause).await?;
-            done.push(*bucket);
-            if done.len() == NOTED_TOGETHER {
-                self.note(&std::mem::take(&mut done), true).await?;
+        self.progress.lock().buckets_left = saturating_u32(remaining.len());
+        let (mut finished, mut pending_sleep) = (Vec::new(), Duration::ZERO);
+        for (bucket, _) in &remaining {
+            self.rebuild_bucket(*bucket, &mut pending_sleep).await?;
+            finished.push(*bucket);
+            if finished.len() == MARKER_BATCH_SIZE {
+                self.set_markers(&std::mem::take(&mut finished), true).await?;
             }
         }
-        self.note(&done, true).await?;
+        self.set_markers(&finished, true).await?;
         let progress = self.progress();
         if progress.rows > 0 {
             tracing::info!(channels = progress.channels, rows = progress.rows, "missing conversations are made");
@@ -139,33 +145,33 @@ impl<C: Cluster> Rebuild<C> {
     }
 
     /// Marks buckets as finished, or removes the marks.
-    async fn note(&self, buckets: &[u16], done: bool) -> Result<(), Status> {
+    async fn set_markers(&self, buckets: &[u16], is_finished: bool) -> Result<(), Status> {
         if buckets.is_empty() {
             return Ok(());
         }
-        let change = |bucket: &u16| match done {
-            true => Change::Put(pb::PutRow { key: Some(note(*bucket)), value: vec![1] }),
-            false => Change::Delete(note(*bucket)),
+        let change = |bucket: &u16| match is_finished {
+            true => Change::Put(pb::PutRow { key: Some(marker_key(*bucket)), value: vec![1] }),
+            false => Change::Delete(marker_key(*bucket)),
         };
-        let commands = buckets.iter().map(|bucket| pb::Command { routing_id: NOTES.to_owned(), change: Some(change(bucket)) });
-        propose(self.ledger.cluster(), commands.collect(), Instant::now() + CONTROL_DEADLINE).await?;
+        let commands = buckets.iter().map(|bucket| pb::Command { routing_id: MARKER_ROW_ID.to_owned(), change: Some(change(bucket)) });
+        propose(self.pending_updates.cluster(), commands.collect(), Instant::now() + CONTROL_DEADLINE).await?;
         let mut progress = self.progress.lock();
-        progress.buckets_left = progress.buckets_left.saturating_sub(if done { count(buckets.len()) } else { 0 });
+        progress.buckets_left = progress.buckets_left.saturating_sub(if is_finished { saturating_u32(buckets.len()) } else { 0 });
         Ok(())
     }
 
-    async fn bucket(&self, bucket: u16, pause: &mut Duration) -> Result<(), Status> {
+    async fn rebuild_bucket(&self, bucket: u16, pending_sleep: &mut Duration) -> Result<(), Status> {
         let mut after = Vec::new();
         loop {
-            let request = pb::ChannelsRequest { bucket: bucket.into(), after, limit: REBUILD_PAGE, ..Default::default() };
-            let page = self.ledger.cluster().channels(request).await.map_err(|err| to_status(&err))?;
-            let is_pair = |channel: &pb::ChannelRef| rules::channel_type(channel) == ChannelType::PERSON;
-            let (pairs, others): (Vec<_>, Vec<_>) = page.channels.into_iter().partition(is_pair);
-            let began = Instant::now();
-            self.rest(pairs.len(), self.pairs(&pairs).await?, began, pause).await;
+            let request = pb::ChannelsRequest { bucket: bucket.into(), after, limit: REBUILD_PAGE_CHANNELS, ..Default::default() };
+            let page = self.pending_updates.cluster().list_channels(request).await.map_err(|err| to_status(&err))?;
+            let is_person = |channel: &pb::ChannelRef| rules::channel_type(channel) == ChannelType::PERSON;
+            let (person_channels, others): (Vec<_>, Vec<_>) = page.channels.into_iter().partition(is_person);
+            let start = Instant::now();
+            self.throttle(person_channels.len(), self.rebuild_person_channels(&person_channels).await?, start, pending_sleep).await;
             for channel in &others {
-                let began = Instant::now();
-                self.rest(1, self.channel(bucket, channel).await?, began, pause).await;
+                let start = Instant::now();
+                self.throttle(1, self.rebuild_channel(bucket, channel).await?, start, pending_sleep).await;
             }
             if page.next.is_empty() {
                 return Ok(());
@@ -174,102 +180,104 @@ impl<C: Cluster> Rebuild<C> {
         }
     }
 
-    /// Counts what was done since `began`, then pauses. The job uses at most half of the time, and creates at most one conversation per
-    /// [`REBUILD_ROW`], so that messages come first.
-    async fn rest(&self, channels: usize, rows: u32, began: Instant, pause: &mut Duration) {
+    /// Counts what was done since `start`, then pauses. The job uses at most half of the time, and creates at most one conversation per
+    /// [`REBUILD_TIME_PER_ROW`], so that messages come first.
+    async fn throttle(&self, channels: usize, rows: u32, start: Instant, pending_sleep: &mut Duration) {
         {
             let mut progress = self.progress.lock();
-            progress.channels += u64::from(count(channels));
+            progress.channels += u64::from(saturating_u32(channels));
             progress.rows += u64::from(rows);
         }
-        *pause += began.elapsed().max(REBUILD_ROW * rows);
-        if *pause >= PAUSE_MIN {
-            sleep(std::mem::take(pause)).await;
+        *pending_sleep += start.elapsed().max(REBUILD_TIME_PER_ROW * rows);
+        if *pending_sleep >= SLEEP_MIN {
+            sleep(std::mem::take(pending_sleep)).await;
         }
     }
 
     /// Creates missing conversations of person channels. No change of lists removes these, so no lock is needed. Returns the number of
     /// conversations.
-    async fn pairs(&self, channels: &[pb::ChannelRef]) -> Result<u32, Status> {
+    async fn rebuild_person_channels(&self, channels: &[pb::ChannelRef]) -> Result<u32, Status> {
         if channels.is_empty() {
             return Ok(0);
         }
-        let seqs = last_seqs(self.ledger.cluster(), channels).await.map_err(|err| to_status(&err))?;
-        let mut wanted: Vec<Wanted<'_>> = channels.iter().zip(seqs).flat_map(|(channel, seqs)| Wanted::named(channel, seqs)).collect();
-        if !self.person_allow_off {
-            let asked = self.ledger.cluster().lookup(wanted.iter().map(Wanted::is_allowed).collect()).await;
-            let mut answers = asked.map_err(|err| to_status(&err))?.into_iter();
-            wanted.retain_mut(|wanted| {
-                if answers.next().is_none_or(|answer| answer.number == 0) {
-                    wanted.kinds = if wanted.kinds == Kinds::Chat { Kinds::Unspecified } else { Kinds::Commands };
+        let seqs = last_seqs(self.pending_updates.cluster(), channels).await.map_err(|err| to_status(&err))?;
+        let mut expected: Vec<ExpectedConversation<'_>> =
+            channels.iter().zip(seqs).flat_map(|(channel, seqs)| ExpectedConversation::for_participants(channel, seqs)).collect();
+        if !self.person_allow_list_off {
+            let result = self.pending_updates.cluster().lookup(expected.iter().map(ExpectedConversation::allow_list_query).collect()).await;
+            let mut responses = result.map_err(|err| to_status(&err))?.into_iter();
+            expected.retain_mut(|expected| {
+                if responses.next().is_none_or(|response| response.number == 0) {
+                    expected.kinds = if expected.kinds == Kinds::Chat { Kinds::Unspecified } else { Kinds::Commands };
                 }
-                wanted.kinds != Kinds::Unspecified
+                expected.kinds != Kinds::Unspecified
             });
         }
-        self.make_missing(&wanted).await
+        self.create_missing(&expected).await
     }
 
     /// Creates missing conversations of one channel. It holds the lock on the bucket, so that no list changes meanwhile. Returns the number of
     /// conversations.
-    async fn channel(&self, bucket: u16, channel: &pb::ChannelRef) -> Result<u32, Status> {
-        let cluster = self.ledger.cluster();
-        let _turn = self.ledger.begin(Bucket::from_index(bucket).unwrap_or_default(), Instant::now() + CONTROL_DEADLINE).await?;
+    async fn rebuild_channel(&self, bucket: u16, channel: &pb::ChannelRef) -> Result<u32, Status> {
+        let cluster = self.pending_updates.cluster();
+        let _guard =
+            self.pending_updates.begin_change(Bucket::from_index(bucket).unwrap_or_default(), Instant::now() + CONTROL_DEADLINE).await?;
         let seqs = last_seqs(cluster, std::slice::from_ref(channel)).await.map_err(|err| to_status(&err))?;
         let seqs = seqs.first().copied().unwrap_or_default();
-        let mut wanted = Wanted::named(channel, seqs);
-        let kinds = rules::of_members(rules::channel_type(channel));
+        let mut expected = ExpectedConversation::for_participants(channel, seqs);
+        let kinds = rules::kinds_for_members(rules::channel_type(channel));
         if kinds != Kinds::Unspecified {
-            let list = |list: List| members(cluster, pb::ListKey { list: list.into(), channel: Some(channel.clone()) });
-            let denied: BTreeSet<String> = list(List::Deny).await.map_err(|err| to_status(&err))?.into_iter().collect();
-            let members = list(List::Subscribers).await.map_err(|err| to_status(&err))?;
-            wanted.retain(|named| !members.contains(&named.uid));
+            let read_list = |read_list: List| read_members(cluster, pb::ListKey { list: read_list.into(), channel: Some(channel.clone()) });
+            let denied: BTreeSet<String> = read_list(List::Deny).await.map_err(|err| to_status(&err))?.into_iter().collect();
+            let members = read_list(List::Subscribers).await.map_err(|err| to_status(&err))?;
+            expected.retain(|participant| !members.contains(&participant.uid));
             let members = members.into_iter().filter(|uid| uid != SYSTEM_UID && !denied.contains(uid));
-            wanted.extend(members.map(|uid| Wanted { uid, channel, kinds, seqs }));
+            expected.extend(members.map(|uid| ExpectedConversation { uid, channel, kinds, last_seqs: seqs }));
         }
-        self.make_missing(&wanted).await
+        self.create_missing(&expected).await
     }
 
-    async fn make_missing(&self, wanted: &[Wanted<'_>]) -> Result<u32, Status> {
-        let cluster = self.ledger.cluster();
-        let mut made = 0;
-        for part in wanted.chunks(PROPOSE_COMMANDS_MAX) {
-            let answers = cluster.lookup(part.iter().map(Wanted::query).collect()).await.map_err(|err| to_status(&err))?;
-            let missing = part.iter().zip(answers).filter(|(wanted, answer)| lacks(answer, wanted.kinds));
-            let changes: Vec<pb::Command> = missing.map(|(wanted, _)| wanted.change()).collect();
-            made += count(changes.len());
-            make(cluster, &changes, Instant::now() + CONTROL_DEADLINE).await?;
+    async fn create_missing(&self, expected: &[ExpectedConversation<'_>]) -> Result<u32, Status> {
+        let cluster = self.pending_updates.cluster();
+        let mut created = 0;
+        for chunk in expected.chunks(PROPOSE_COMMANDS_MAX) {
+            let responses = cluster.lookup(chunk.iter().map(ExpectedConversation::query).collect()).await.map_err(|err| to_status(&err))?;
+            let missing = chunk.iter().zip(responses).filter(|(expected, response)| is_missing(response, expected.kinds));
+            let changes: Vec<pb::Command> = missing.map(|(expected, _)| expected.to_command()).collect();
+            created += saturating_u32(changes.len());
+            apply_changes(cluster, &changes, Instant::now() + CONTROL_DEADLINE).await?;
         }
-        Ok(made)
+        Ok(created)
     }
 }
 
 /// Conversation that should exist.
-struct Wanted<'a> {
+struct ExpectedConversation<'a> {
     uid: String,
     channel: &'a pb::ChannelRef,
     kinds: Kinds,
     /// Last sequences of the channel and of its command log.
-    seqs: (u32, u32),
+    last_seqs: (u32, u32),
 }
 
-impl<'a> Wanted<'a> {
+impl<'a> ExpectedConversation<'a> {
     /// Conversations of the users whose uids are part of the channel id. The chat and the command log count only if they have messages.
-    fn named(channel: &'a pb::ChannelRef, seqs: (u32, u32)) -> Vec<Self> {
-        let commands = format!("{}{CMD_SUFFIX}", channel.id);
-        let mut wanted: Vec<Self> = Vec::new();
-        for (id, _) in [(&channel.id, seqs.0), (&commands, seqs.1)].into_iter().filter(|(_, last)| *last > 0) {
-            for uid in rules::named(rules::channel_type(channel), id, true) {
-                match wanted.iter_mut().find(|other| other.uid == uid) {
+    fn for_participants(channel: &'a pb::ChannelRef, last_seqs: (u32, u32)) -> Vec<Self> {
+        let command_log_id = format!("{}{CMD_SUFFIX}", channel.id);
+        let mut expected: Vec<Self> = Vec::new();
+        for (id, _) in [(&channel.id, last_seqs.0), (&command_log_id, last_seqs.1)].into_iter().filter(|(_, last_seq)| *last_seq > 0) {
+            for uid in rules::participants(rules::channel_type(channel), id, true) {
+                match expected.iter_mut().find(|other| other.uid == uid) {
                     Some(other) => other.kinds = Kinds::Both,
-                    None => wanted.push(Self { uid: uid.to_owned(), channel, kinds: rules::of_log(id), seqs }),
+                    None => expected.push(Self { uid: uid.to_owned(), channel, kinds: rules::kinds_for_log(id), last_seqs }),
                 }
             }
         }
-        wanted
+        expected
     }
 
-    /// Query whether the user is on the allow list of the other person in the chat.
-    fn is_allowed(&self) -> pb::Query {
+    /// Query whether the user is on the allow list of the other user in the chat.
+    fn allow_list_query(&self) -> pb::Query {
         let id = person_peer(&self.channel.id, &self.uid).unwrap_or_default().to_owned();
         let list = pb::ListKey { list: List::Allow.into(), channel: Some(pb::ChannelRef { id, r#type: self.channel.r#type }) };
         pb::Query { of: Some(Of::Contains(pb::MemberKey { list: Some(list), member: self.uid.clone() })) }
@@ -279,23 +287,23 @@ impl<'a> Wanted<'a> {
         pb::Query { of: Some(Of::Conversation(pb::ConversationKey { uid: self.uid.clone(), channel: Some(self.channel.clone()) })) }
     }
 
-    fn change(&self) -> pb::Command {
-        let (read, commands) = (Some(self.seqs.0), Some(self.seqs.1));
+    fn to_command(&self) -> pb::Command {
+        let (read, commands) = (Some(self.last_seqs.0), Some(self.last_seqs.1));
         let positions = pb::ConversationChange { read, commands, ..pb::ConversationChange::default() };
-        rules::change(&self.uid, self.channel.clone(), self.kinds, How::IfMissing, positions)
+        rules::conversation_command(&self.uid, self.channel.clone(), self.kinds, How::IfMissing, positions)
     }
 }
 
 /// True when the user lacks a conversation of these kinds.
-fn lacks(answer: &pb::Answer, kinds: Kinds) -> bool {
-    let wanted = i32::from(kinds);
-    answer.error.is_none() && answer.conversation.as_ref().is_none_or(|has| has.kinds & wanted != wanted)
+fn is_missing(response: &pb::Answer, kinds: Kinds) -> bool {
+    let expected = i32::from(kinds);
+    response.error.is_none() && response.conversation.as_ref().is_none_or(|existing| existing.kinds & expected != expected)
 }
 
-fn note(bucket: u16) -> pb::RowKey {
-    pb::RowKey { table: pb::Table::System.into(), id: NOTES.to_owned(), sub: bucket.into() }
+fn marker_key(bucket: u16) -> pb::RowKey {
+    pb::RowKey { table: pb::Table::System.into(), id: MARKER_ROW_ID.to_owned(), sub: bucket.into() }
 }
 
-fn count(len: usize) -> u32 {
+fn saturating_u32(len: usize) -> u32 {
     u32::try_from(len).unwrap_or(u32::MAX)
 }

@@ -4,53 +4,53 @@ use wk_link::item::{Body as _, EventOut};
 use wk_wire::jsonrpc::{self, Dialect};
 use wk_wire::{Event, encode};
 
-use super::frames::View;
-use super::handle::{Out, Push};
-use super::late::Item;
+use super::backlog::DeferredItem;
+use super::frames::ReceiverView;
+use super::handler::{Output, PushWorker};
 use crate::origin::Origin;
 
-impl Push {
+impl PushWorker {
     /// Sends an EVENT to each connection of the receivers. EVENTs are neither acknowledged nor repeated.
-    pub(super) fn event(&mut self, origin: Origin, body: &[u8], out: &mut impl Out) {
+    pub(super) fn handle_event(&mut self, origin: Origin, body: &[u8], output: &mut impl Output) {
         match EventOut::decode(body) {
-            Ok(x) => {
-                for uid in x.receivers.iter() {
-                    for index in self.sessions.of(uid) {
-                        self.event_to(index, &x);
+            Ok(event) => {
+                for uid in event.receivers.iter() {
+                    for index in self.sessions.user_conns(uid) {
+                        self.add_or_defer_event(index, &event);
                     }
                 }
-                self.frames.send(0, out);
+                self.frames.send(0, output);
             }
-            Err(_) => self.counts.broken += 1,
+            Err(_) => self.counts.malformed += 1,
         }
-        self.settle_event(origin, body, out);
+        self.settle_event(origin, body, output);
     }
 
-    /// Sends an EVENT to connections whose gateway had no room before.
-    pub(super) fn event_late(&mut self, item: &Item, out: &mut impl Out) {
-        let Ok(x) = EventOut::decode(&item.body) else { return };
-        for waiting in &item.conns {
-            if let Some(index) = self.sessions.index(waiting.conn) {
-                self.event_to(index, &x);
+    /// Sends an EVENT to connections whose gateway was blocked before.
+    pub(super) fn send_deferred_event(&mut self, deferred_item: &DeferredItem, output: &mut impl Output) {
+        let Ok(event) = EventOut::decode(&deferred_item.body) else { return };
+        for deferred in &deferred_item.conns {
+            if let Some(index) = self.sessions.index_of(deferred.conn) {
+                self.add_or_defer_event(index, &event);
             }
         }
-        self.frames.send(0, out);
+        self.frames.send(0, output);
     }
 
-    fn event_to(&mut self, index: usize, x: &EventOut<'_>) {
-        if self.sessions.at(index).is_some_and(|conn| !self.late.notes(conn)) {
-            self.add_event(index, &Event { id: x.id, kind: x.kind, timestamp: x.occurred_at_ms, data: x.data });
+    fn add_or_defer_event(&mut self, index: usize, event: &EventOut<'_>) {
+        if self.sessions.conn_mut(index).is_some_and(|conn| !self.backlog.defer_if_blocked(conn)) {
+            self.add_event(index, &Event { id: event.id, kind: event.kind, timestamp: event.occurred_at_ms, data: event.data });
         }
     }
 
     /// Adds an EVENT for a connection, unless its client does not support EVENTs, or the EVENT does not fit into a frame.
     pub(super) fn add_event(&mut self, index: usize, event: &Event<'_>) {
-        let Some(conn) = self.sessions.at(index) else { return };
+        let Some(conn) = self.sessions.conn_mut(index) else { return };
         if !conn.json && !conn.version.has_event() {
             self.counts.unsendable += 1;
             return;
         }
-        let added = self.frames.add(conn, View::default(), |frame| {
+        let added = self.frames.add(conn, ReceiverView::default(), |frame| {
             if !conn.json {
                 return encode::event(frame, event, conn.version);
             }

@@ -3,62 +3,62 @@
 
 use bytes::Bytes;
 use wk_link::item::Encoder;
-use wk_types::{ConnId, Place};
+use wk_types::{ConnId, ProcessAddr};
 use wk_wire::crypto::SessionKeys;
 use wk_wire::{EncodeError, Version};
 
-use super::cache::Conn;
-use super::handle::Out;
-use crate::limits::SHARED_BYTES_MAX;
+use super::handler::Output;
+use super::sessions::Conn;
+use crate::limits::FAN_OUT_ITEM_BYTES_MAX;
 
 /// Properties of a receiver that change the frame of a message.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct View {
+pub struct ReceiverView {
     /// The user has sent the message.
     pub is_sender: bool,
     /// The user is the addressee in a person channel, so the frame has the sender's uid as its channel id.
-    pub is_named: bool,
+    pub is_addressee: bool,
 }
 
-/// Connections with the same `Form` share a frame.
+/// Connections with the same `FrameKey` share a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Form {
-    gateway: Place,
+struct FrameKey {
+    gateway: ProcessAddr,
     version: Version,
     json: bool,
     snake_case: bool,
     encrypted: bool,
-    view: View,
+    view: ReceiverView,
 }
 
 /// Connection that gets a frame.
 #[derive(Debug, Clone, Copy)]
-pub struct To {
-    /// Index in [`Frames::frames`].
-    frame: usize,
+pub struct Target {
+    /// Index in [`FrameBatch::frames`].
+    frame_index: usize,
     pub conn: ConnId,
-    /// UNTIL 0.4: only `out::sealed` needs `version` and `keys`.
+    /// UNTIL 0.4: only `output::encrypt_recv` needs `version` and `keys`.
     pub version: Version,
     pub keys: Option<SessionKeys>,
 }
 
-impl To {
+impl Target {
     #[must_use]
     pub fn new(conn: &Conn) -> Self {
-        Self { frame: 0, conn: conn.id, version: conn.version, keys: conn.keys.filter(|_| !conn.json) }
+        Self { frame_index: 0, conn: conn.id, version: conn.version, keys: conn.keys.filter(|_| !conn.json) }
     }
 }
 
 /// Frames that are being gathered. Keeps its memory for the next item.
 #[derive(Debug, Default)]
-pub struct Frames {
-    frames: Vec<(Form, Bytes)>,
-    to: Vec<To>,
+pub struct FrameBatch {
+    frames: Vec<(FrameKey, Bytes)>,
+    targets: Vec<Target>,
     scratch: Vec<u8>,
     encoder: Encoder,
 }
 
-impl Frames {
+impl FrameBatch {
     /// Adds a connection. `encode` writes the frame, if no connection before needed the same one. Returns the size of the frame.
     ///
     /// # Errors
@@ -66,36 +66,36 @@ impl Frames {
     pub fn add(
         &mut self,
         conn: &Conn,
-        view: View,
+        view: ReceiverView,
         encode: impl FnOnce(&mut Vec<u8>) -> Result<(), EncodeError>,
     ) -> Result<usize, EncodeError> {
         let Conn { version, json, snake_case, .. } = *conn;
-        let form = Form { gateway: conn.gateway.place, version, json, snake_case, encrypted: conn.keys.is_some(), view };
-        let known = self.frames.iter().enumerate().find(|(_, (known, _))| *known == form);
-        let (frame, bytes) = match known {
-            Some((frame, (_, bytes))) => (frame, bytes.len()),
+        let key = FrameKey { gateway: conn.gateway.addr, version, json, snake_case, encrypted: conn.keys.is_some(), view };
+        let existing = self.frames.iter().enumerate().find(|(_, (existing, _))| *existing == key);
+        let (frame_index, frame_bytes) = match existing {
+            Some((frame_index, (_, frame_bytes))) => (frame_index, frame_bytes.len()),
             None => {
                 self.scratch.clear();
                 encode(&mut self.scratch)?;
-                self.frames.push((form, self.encoder.copy(&self.scratch)));
+                self.frames.push((key, self.encoder.copy(&self.scratch)));
                 (self.frames.len() - 1, self.scratch.len())
             }
         };
-        self.to.push(To { frame, ..To::new(conn) });
-        Ok(bytes)
+        self.targets.push(Target { frame_index, ..Target::new(conn) });
+        Ok(frame_bytes)
     }
 
     /// Sends all frames. Returns the number of items sent. For each item, `token` is reported when its gateway has received the item.
-    pub fn send(&mut self, token: u64, out: &mut impl Out) -> u32 {
+    pub fn send(&mut self, token: u64, output: &mut impl Output) -> u32 {
         let mut items = 0;
-        self.to.sort_unstable_by_key(|to| to.frame);
-        for (to, (_, frame)) in self.to.chunk_by(|a, b| a.frame == b.frame).zip(&self.frames) {
-            for part in to.chunks((SHARED_BYTES_MAX / frame.len().max(1)).max(1)) {
-                out.frame(part, frame, token);
+        self.targets.sort_unstable_by_key(|target| target.frame_index);
+        for (target, (_, frame_index)) in self.targets.chunk_by(|a, b| a.frame_index == b.frame_index).zip(&self.frames) {
+            for chunk in target.chunks((FAN_OUT_ITEM_BYTES_MAX / frame_index.len().max(1)).max(1)) {
+                output.send_frame(chunk, frame_index, token);
                 items += 1;
             }
         }
-        self.to.clear();
+        self.targets.clear();
         self.frames.clear();
         items
     }

@@ -1,43 +1,43 @@
 //! Encodes RECVs (`docs/protocol/client.md` §11.4).
 
-use wk_link::item::{Deliver, Offline, Receivers};
-use wk_types::channel::{SYSTEM_UID, named_id};
+use wk_link::item::{Deliver, OfflineNotice, Receivers};
+use wk_types::channel::{SYSTEM_UID, external_id};
 use wk_types::{ChannelType, MessageSeq};
 use wk_wire::jsonrpc::{self, Dialect};
 use wk_wire::{EncodeError, Flags, RecvRef, Setting, StreamRef, encode};
 
-use super::cache::Conn;
-use super::frames::View;
+use super::frames::ReceiverView;
+use super::sessions::Conn;
 
 /// Parts of a RECV that are the same for all receivers of a Deliver.
 #[derive(Debug, Clone, Copy)]
-pub struct Common<'a> {
+pub struct RecvTemplate<'a> {
     /// Sender as receivers see it; empty for the system account.
     from_uid: &'a str,
     /// Channel id as the sender wrote it.
-    named: &'a str,
+    sender_channel_id: &'a str,
     flags: Flags,
     setting: Setting,
     timestamp: i32,
     deliver: &'a Deliver<'a>,
 }
 
-impl<'a> Common<'a> {
+impl<'a> RecvTemplate<'a> {
     pub fn new(deliver: &'a Deliver<'a>) -> Self {
-        let m = &deliver.message;
+        let message = &deliver.message;
         Self {
-            from_uid: if m.from_uid == SYSTEM_UID { "" } else { m.from_uid },
-            named: named_id(deliver.channel_type, deliver.channel_id, deliver.named, m.from_uid),
-            flags: Flags::from_byte(m.flags),
-            setting: Setting::from_byte(m.setting),
+            from_uid: if message.from_uid == SYSTEM_UID { "" } else { message.from_uid },
+            sender_channel_id: external_id(deliver.channel_type, deliver.channel_id, deliver.sender_channel_id, message.from_uid),
+            flags: Flags::from_byte(message.flags),
+            setting: Setting::from_byte(message.setting),
             timestamp: i32::try_from(deliver.timestamp_s).unwrap_or(i32::MAX),
             deliver,
         }
     }
 
     /// Channel id as the sender wrote it.
-    pub fn named(&self) -> &'a str {
-        self.named
+    pub fn sender_channel_id(&self) -> &'a str {
+        self.sender_channel_id
     }
 
     /// Sequence; 0 if not stored.
@@ -46,20 +46,20 @@ impl<'a> Common<'a> {
     }
 
     /// True when plugins may answer for offline receivers. Commands are for devices, and the system account expects no answer.
-    pub fn may_be_answered(&self) -> bool {
+    pub fn allows_plugin_reply(&self) -> bool {
         !self.flags.sync_once() && !self.from_uid.is_empty() && self.deliver.channel_type != ChannelType::AGENT
     }
 
     /// Notice about the message, for the backend or the plugins of offline receivers.
-    pub fn offline<'x>(&self, receivers: Receivers<'x>) -> Offline<'x>
+    pub fn offline_notice<'x>(&self, receivers: Receivers<'x>) -> OfflineNotice<'x>
     where
         'a: 'x,
     {
-        Offline {
+        OfflineNotice {
             message_seq: self.deliver.message_seq,
             timestamp_s: self.deliver.timestamp_s,
             channel_type: self.deliver.channel_type,
-            channel_id: self.named,
+            channel_id: self.sender_channel_id,
             message: self.deliver.message,
             receivers,
         }
@@ -71,71 +71,71 @@ impl<'a> Common<'a> {
     }
 
     /// True while the text of the message is still being written. Only clients that support EVENTs get it now.
-    pub fn grows(&self) -> bool {
-        self.deliver.sender_conn == Deliver::GROWS
+    pub fn is_stream_start(&self) -> bool {
+        self.deliver.sender_conn == Deliver::STREAM_STARTED
     }
 
     /// True when the message has its whole text now. Clients that support EVENTs got the message at the start of the stream.
-    pub fn has_grown(&self) -> bool {
-        self.deliver.sender_conn == Deliver::GROWN
+    pub fn is_stream_end(&self) -> bool {
+        self.deliver.sender_conn == Deliver::STREAM_FINISHED
     }
 
     /// True for the command that tells phones of a user's edit.
     pub fn is_edit_command(&self) -> bool {
-        self.flags.no_persist() && self.flags.sync_once() && self.deliver.message.client_msg_no.starts_with(Deliver::EDIT_COMMAND)
+        self.flags.no_persist() && self.flags.sync_once() && self.deliver.message.client_msg_no.starts_with(Deliver::EDIT_COMMAND_PREFIX)
     }
 
     /// True when this connection gets no copy from this Deliver. The sender's connection gets none. A streamed message goes to clients with EVENTs at
     /// its start, and to all other clients at its end.
     #[must_use]
-    pub fn skips(&self, conn: &Conn) -> bool {
-        if self.grows() || self.has_grown() {
-            return conn.knows_events() != self.grows();
+    pub fn should_skip(&self, conn: &Conn) -> bool {
+        if self.is_stream_start() || self.is_stream_end() {
+            return conn.supports_events() != self.is_stream_start();
         }
         let sender = self.deliver.sender_conn;
-        conn.id == sender && !sender.is_none() || conn.hears_edits && self.is_edit_command()
+        conn.id == sender && !sender.is_none() || conn.wants_edits && self.is_edit_command()
     }
 
     /// Returns how `uid` sees the message.
     #[must_use]
-    pub fn view(&self, uid: &str) -> View {
+    pub fn view(&self, uid: &str) -> ReceiverView {
         let is_person = self.deliver.channel_type == ChannelType::PERSON;
-        View { is_sender: uid == self.deliver.message.from_uid, is_named: is_person && self.named == uid }
+        ReceiverView { is_sender: uid == self.deliver.message.from_uid, is_addressee: is_person && self.sender_channel_id == uid }
     }
 
     /// Appends the frame (binary) or text (JSON-RPC) for a connection. The gateway encrypts the payload.
     ///
     /// # Errors
     /// The message does not fit into a frame of this connection's version.
-    pub fn encode(&self, view: View, conn: &Conn, out: &mut Vec<u8>) -> Result<(), EncodeError> {
-        let m = &self.deliver.message;
+    pub fn encode(&self, receiver_view: ReceiverView, conn: &Conn, out: &mut Vec<u8>) -> Result<(), EncodeError> {
+        let message = &self.deliver.message;
         // Only a binary connection without keys needs the flag "not encrypted". JSON-RPC payloads are never encrypted, so they need no flag.
         let setting = Setting::for_recv(self.setting, conn.version, conn.json || conn.keys.is_some());
         let stream = if setting.stream() {
-            StreamRef { no: m.stream_no, id: u64::try_from(m.message_id).unwrap_or(0), ..StreamRef::default() }
+            StreamRef { no: message.stream_no, id: u64::try_from(message.message_id).unwrap_or(0), ..StreamRef::default() }
         } else {
             StreamRef::default()
         };
-        let x = RecvRef {
-            flags: self.flags.for_recv(view.is_sender),
+        let recv = RecvRef {
+            flags: self.flags.for_recv(receiver_view.is_sender),
             setting,
             msg_key: "",
             from_uid: self.from_uid,
-            channel_id: if view.is_named { self.from_uid } else { self.named },
+            channel_id: if receiver_view.is_addressee { self.from_uid } else { self.sender_channel_id },
             channel_type: self.deliver.channel_type,
-            expire: m.expire,
-            client_msg_no: m.client_msg_no,
+            expire: message.expire,
+            client_msg_no: message.client_msg_no,
             stream,
-            message_id: m.message_id,
+            message_id: message.message_id,
             message_seq: self.deliver.message_seq,
             timestamp: self.timestamp,
-            topic: m.topic,
-            payload: m.payload,
+            topic: message.topic,
+            payload: message.payload,
         };
         if !conn.json {
-            return encode::recv(out, &x, conn.version);
+            return encode::recv(out, &recv, conn.version);
         }
-        jsonrpc::notices::recv(out, &x, if conn.snake_case { Dialect::Both } else { Dialect::Camel });
+        jsonrpc::notices::recv(out, &recv, if conn.snake_case { Dialect::Both } else { Dialect::Camel });
         Ok(())
     }
 }
@@ -143,7 +143,7 @@ impl<'a> Common<'a> {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use wk_link::gateways::Life;
+    use wk_link::gateways::GatewayIncarnation;
     use wk_link::item::Receivers;
     use wk_link::record::Message;
     use wk_types::{ConnId, DeviceFlag, DeviceLevel};
@@ -157,7 +157,7 @@ pub(crate) mod tests {
             timestamp_s: 1_700_000_000,
             channel_type: kind,
             channel_id,
-            named: "",
+            sender_channel_id: "",
             message: Message {
                 message_id: 77,
                 flags: 0b1010,
@@ -182,22 +182,22 @@ pub(crate) mod tests {
                 json,
                 encrypted: keys.is_some(),
                 snake_case: false,
-                proven: true,
+                has_valid_token: true,
                 device_flag: DeviceFlag(0),
                 device_level: DeviceLevel::MASTER,
                 aes_key: [7; 16],
                 aes_iv: [7; 16],
-                since_ms: 0,
+                login_ms: 0,
                 uid: "u2",
                 device_id: "d",
             },
-            Life::default(),
+            GatewayIncarnation::default(),
         )
     }
 
-    fn decoded(common: &Common<'_>, uid: &str, conn: &Conn) -> wk_wire::Recv {
+    fn round_trip(template: &RecvTemplate<'_>, uid: &str, conn: &Conn) -> wk_wire::Recv {
         let mut out = Vec::new();
-        common.encode(common.view(uid), conn, &mut out).expect("fits a frame");
+        template.encode(template.view(uid), conn, &mut out).expect("fits a frame");
         let frame = Frame::next(&out, 1 << 20).expect("own bytes").expect("a whole frame");
         match decode_server(&frame.head, frame.body, conn.version).expect("own bytes") {
             wk_wire::ServerFrame::Recv(recv) => recv.to_owned(),
@@ -206,44 +206,44 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn person_channels_are_named_from_each_side() {
-        let d = deliver("u2@u1", ChannelType::PERSON, "u1");
-        let (common, clear) = (Common::new(&d), conn(5, false, None));
-        let to_peer = decoded(&common, "u2", &clear);
+    fn person_channel_id_is_the_peer_uid() {
+        let deliver = deliver("u2@u1", ChannelType::PERSON, "u1");
+        let (template, plain_conn) = (RecvTemplate::new(&deliver), conn(5, false, None));
+        let to_peer = round_trip(&template, "u2", &plain_conn);
         assert_eq!((to_peer.channel_id.as_str(), to_peer.from_uid.as_str()), ("u1", "u1"));
         assert!(to_peer.flags.red_dot() && !to_peer.flags.dup());
         assert!(to_peer.setting.no_encrypt());
-        let to_self = decoded(&common, "u1", &clear);
+        let to_self = round_trip(&template, "u1", &plain_conn);
         assert_eq!((to_self.channel_id.as_str(), to_self.from_uid.as_str()), ("u2", "u1"));
         assert!(!to_self.flags.red_dot());
     }
 
     #[test]
-    fn system_messages_have_no_sender_and_commands_no_suffix() {
-        let d = deliver("u1@____system", ChannelType::PERSON, SYSTEM_UID);
-        let recv = decoded(&Common::new(&d), "u1", &conn(5, false, None));
+    fn system_sender_and_command_suffix_are_hidden() {
+        let item = deliver("u1@____system", ChannelType::PERSON, SYSTEM_UID);
+        let recv = round_trip(&RecvTemplate::new(&item), "u1", &conn(5, false, None));
         assert_eq!((recv.channel_id.as_str(), recv.from_uid.as_str()), ("", ""));
-        let d = deliver("g1____cmd", ChannelType::GROUP, "u1");
-        assert_eq!(decoded(&Common::new(&d), "u3", &conn(5, false, None)).channel_id, "g1");
+        let item = deliver("g1____cmd", ChannelType::GROUP, "u1");
+        assert_eq!(round_trip(&RecvTemplate::new(&item), "u3", &conn(5, false, None)).channel_id, "g1");
     }
 
     #[test]
-    fn connections_with_keys_are_told_that_payloads_are_encrypted() {
+    fn conns_with_keys_get_no_unencrypted_flag() {
         let keys = SessionKeys::from_bytes(&[7; 32]).expect("32 bytes");
         for version in [1, 2, 3, 4, 5, 6] {
-            let d = deliver("g1", ChannelType::GROUP, "u1");
-            let recv = decoded(&Common::new(&d), "u2", &conn(version, false, Some(keys)));
+            let deliver = deliver("g1", ChannelType::GROUP, "u1");
+            let recv = round_trip(&RecvTemplate::new(&deliver), "u2", &conn(version, false, Some(keys)));
             assert_eq!((recv.message_id, recv.message_seq, recv.timestamp), (77, 9, 1_700_000_000));
             assert!(Version::negotiate(version).get() == version && !recv.setting.no_encrypt());
         }
     }
 
     #[test]
-    fn json_connections_get_a_notice() {
-        let d = deliver("u2@u1", ChannelType::PERSON, "u1");
+    fn json_conns_get_recv_notification() {
+        let deliver = deliver("u2@u1", ChannelType::PERSON, "u1");
         let mut out = Vec::new();
-        let common = Common::new(&d);
-        common.encode(common.view("u2"), &conn(5, true, None), &mut out).expect("a text");
+        let template = RecvTemplate::new(&deliver);
+        template.encode(template.view("u2"), &conn(5, true, None), &mut out).expect("a text");
         let text = String::from_utf8(out).expect("JSON is UTF-8");
         assert!(text.contains("\"method\":\"recv\"") && text.contains("\"payload\":\"aGVsbG8=\""), "{text}");
     }

@@ -5,68 +5,76 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use wk_types::{MessageId, MessageSeq};
 
-use super::left::{self, Missed};
+use super::missed::{self, MissedMessage};
 use crate::limits::{RETRY_BYTES_MAX, RETRY_FRAMES_MAX};
 
 /// Rules for frames without a RECVACK.
 #[derive(Debug, Clone, Copy)]
-pub struct Policy {
+pub struct RetryPolicy {
     /// Shortest time between two sends of a frame. Unit: ms.
     pub interval_ms: u64,
     /// Period of the scan for resends. Unit: ms.
-    pub scan_ms: u64,
+    pub scan_interval_ms: u64,
     /// Resends before the frame is dropped.
-    pub max: u32,
+    pub resends_max: u32,
     /// Time after which the app counts as suspended (`webhook.offlineAfter`). `None`: never. Unit: ms.
-    pub asleep_ms: Option<u64>,
+    pub suspend_after_ms: Option<u64>,
 }
 
-impl Default for Policy {
+impl Default for RetryPolicy {
     fn default() -> Self {
-        Self { interval_ms: 60_000, scan_ms: 30_000, max: 5, asleep_ms: None }
+        Self { interval_ms: 60_000, scan_interval_ms: 30_000, resends_max: 5, suspend_after_ms: None }
     }
 }
 
 /// Id and sequence with which a RECVACK names a message.
-pub type Name = (MessageId, MessageSeq);
+pub type AckKey = (MessageId, MessageSeq);
 
 /// Finds the message that a RECVACK names. A JavaScript client may have rounded the id; then the sequence decides.
-pub fn find(mut messages: impl Iterator<Item = Name> + Clone, (id, seq): Name) -> Option<usize> {
-    let exact = messages.clone().position(|message| message.0 == id);
-    exact.or_else(|| messages.position(|message| message.1 == seq && message.0 as f64 == id as f64))
+pub fn find_acked(mut messages: impl Iterator<Item = AckKey> + Clone, (id, seq): AckKey) -> Option<usize> {
+    let exact = messages.clone().position(|key| key.0 == id);
+    exact.or_else(|| messages.position(|key| key.1 == seq && key.0 as f64 == id as f64))
 }
 
 #[derive(Debug, Clone)]
 struct Entry {
-    message: Name,
+    key: AckKey,
     /// Deliver of the message. A resend is encoded from it.
     deliver: Bytes,
     /// Size of the frame. Unit: bytes.
-    bytes: usize,
+    frame_bytes: usize,
     /// The backend must be notified if the connection ends, or its app is suspended, before the RECVACK.
-    may_be_missed: bool,
+    report_if_missed: bool,
     first_sent_ms: u64,
-    sent_ms: u64,
+    last_sent_ms: u64,
     resends: u32,
 }
 
 /// Unacknowledged frames of one connection, oldest first. Above the bounds, a new frame drops the oldest ones.
 #[derive(Debug, Default)]
-pub struct Unacked {
+pub struct UnackedFrames {
     entries: VecDeque<Entry>,
     bytes: usize,
 }
 
-impl Unacked {
-    /// Adds a frame of `bytes` that was just sent. Returns the number of dropped frames.
-    pub fn push(&mut self, message: Name, deliver: &Bytes, bytes: usize, now_ms: u64) -> u64 {
-        self.bytes += bytes;
+impl UnackedFrames {
+    /// Adds a frame of `frame_bytes` that was just sent. Returns the number of dropped frames.
+    pub fn push(&mut self, key: AckKey, deliver: &Bytes, frame_bytes: usize, now_ms: u64) -> u64 {
+        self.bytes += frame_bytes;
         let deliver = deliver.clone();
-        self.entries.push_back(Entry { message, deliver, bytes, may_be_missed: false, first_sent_ms: now_ms, sent_ms: now_ms, resends: 0 });
+        self.entries.push_back(Entry {
+            key,
+            deliver,
+            frame_bytes,
+            report_if_missed: false,
+            first_sent_ms: now_ms,
+            last_sent_ms: now_ms,
+            resends: 0,
+        });
         let mut dropped = 0;
         while self.entries.len() > 1 && (self.entries.len() > RETRY_FRAMES_MAX || self.bytes > RETRY_BYTES_MAX) {
             if let Some(entry) = self.entries.pop_front() {
-                self.bytes -= entry.bytes;
+                self.bytes -= entry.frame_bytes;
                 dropped += 1;
             }
         }
@@ -74,77 +82,77 @@ impl Unacked {
     }
 
     /// Marks the newest frame: its message is reported to the backend if the connection ends before the RECVACK.
-    pub fn may_be_missed(&mut self) {
+    pub fn mark_last_reportable(&mut self) {
         if let Some(entry) = self.entries.back_mut() {
-            entry.may_be_missed = true;
+            entry.report_if_missed = true;
         }
     }
 
     /// Replaces the kept Deliver of a streamed message, so that a notice to the backend has the complete text. `uid` is the user of the connection.
-    pub fn has_grown(&mut self, id: MessageId, deliver: &[u8], uid: &str) {
-        if let Some(entry) = self.entry(id)
-            && let Some(deliver) = left::of_one(deliver, uid)
+    pub fn replace_deliver(&mut self, id: MessageId, deliver: &[u8], uid: &str) {
+        if let Some(entry) = self.entry_mut(id)
+            && let Some(deliver) = missed::copy_for_receiver(deliver, uid)
         {
             entry.deliver = deliver;
         }
     }
 
-    /// Notes that another device of the user has a message, so that it does not count as missed.
-    pub fn is_not_missed(&mut self, id: MessageId) {
-        if let Some(entry) = self.entry(id) {
-            entry.may_be_missed = false;
+    /// Records that another device of the user has a message, so that it does not count as missed.
+    pub fn clear_reportable(&mut self, id: MessageId) {
+        if let Some(entry) = self.entry_mut(id) {
+            entry.report_if_missed = false;
         }
     }
 
-    fn entry(&mut self, id: MessageId) -> Option<&mut Entry> {
-        self.entries.iter_mut().find(|entry| entry.message.0 == id)
+    fn entry_mut(&mut self, id: MessageId) -> Option<&mut Entry> {
+        self.entries.iter_mut().find(|entry| entry.key.0 == id)
     }
 
     /// Returns the messages to report to the backend, because the connection has ended or its app is suspended. Each is returned once.
-    pub fn missed(&mut self) -> impl Iterator<Item = Missed> {
+    pub fn take_missed(&mut self) -> impl Iterator<Item = MissedMessage> {
         self.entries
             .iter_mut()
-            .filter_map(|entry| std::mem::take(&mut entry.may_be_missed).then(|| (entry.message.0, entry.deliver.clone())))
+            .filter_map(|entry| std::mem::take(&mut entry.report_if_missed).then(|| (entry.key.0, entry.deliver.clone())))
     }
 
     /// Sending time of the oldest message that may have to be reported to the backend.
-    pub fn may_be_missed_since(&self) -> Option<u64> {
-        self.entries.iter().find(|entry| entry.may_be_missed).map(|entry| entry.first_sent_ms)
+    pub fn oldest_reportable_ms(&self) -> Option<u64> {
+        self.entries.iter().find(|entry| entry.report_if_missed).map(|entry| entry.first_sent_ms)
     }
 
     /// Removes the frame that a RECVACK names. Returns its message id, or `None` if no such frame waits.
-    pub fn ack(&mut self, named: Name) -> Option<MessageId> {
+    pub fn ack(&mut self, key: AckKey) -> Option<MessageId> {
         // Clients acknowledge in the order of arrival, so the first entry usually matches.
-        let entry = self.entries.remove(find(self.entries.iter().map(|entry| entry.message), named)?)?;
-        self.bytes -= entry.bytes;
-        Some(entry.message.0)
+        let entry = self.entries.remove(find_acked(self.entries.iter().map(|entry| entry.key), key)?)?;
+        self.bytes -= entry.frame_bytes;
+        Some(entry.key.0)
     }
 
     /// Passes the Delivers of the frames that are due to `due`, in order. Drops frames that were sent too often, and returns their number. `uid` is the
     /// user of the connection.
-    pub fn scan(&mut self, now_ms: u64, policy: Policy, uid: &str, mut due: impl FnMut(&Bytes)) -> u64 {
+    pub fn scan(&mut self, now_ms: u64, retry_policy: RetryPolicy, uid: &str, mut due: impl FnMut(&Bytes)) -> u64 {
         let (bytes, mut dropped) = (&mut self.bytes, 0);
-        self.entries.retain_mut(|e| {
-            if now_ms < e.sent_ms.saturating_add(policy.interval_ms) {
+        self.entries.retain_mut(|entry| {
+            if now_ms < entry.last_sent_ms.saturating_add(retry_policy.interval_ms) {
                 return true;
             }
-            if e.resends >= policy.max {
-                *bytes -= e.bytes;
+            if entry.resends >= retry_policy.resends_max {
+                *bytes -= entry.frame_bytes;
                 dropped += 1;
                 return false;
             }
-            if let Some(copy) = (e.resends == 0).then(|| left::of_one(&e.deliver, uid)).flatten() {
-                e.deliver = copy;
+            if let Some(copy) = (entry.resends == 0).then(|| missed::copy_for_receiver(&entry.deliver, uid)).flatten() {
+                entry.deliver = copy;
             }
-            due(&e.deliver);
+            due(&entry.deliver);
             true
         });
         dropped
     }
 
     /// Counts a resend. Returns false if the frame does not wait any more.
-    pub fn resent(&mut self, id: MessageId, now_ms: u64) -> bool {
-        self.entry(id).map(|entry| (entry.resends, entry.sent_ms) = (entry.resends + 1, now_ms)).is_some()
+    pub fn record_resend(&mut self, id: MessageId, now_ms: u64) -> bool {
+        self.entry_mut(id).map(|entry| (entry.resends, entry.last_sent_ms) = (entry.resends + 1, now_ms)).is_some()
     }
 
     /// Number of waiting frames.
@@ -161,49 +169,49 @@ impl Unacked {
 mod tests {
     use super::*;
 
-    const POLICY: Policy = Policy { interval_ms: 60, scan_ms: 30, max: 2, asleep_ms: None };
+    const POLICY: RetryPolicy = RetryPolicy { interval_ms: 60, scan_interval_ms: 30, resends_max: 2, suspend_after_ms: None };
 
     /// Resends what is due. The first byte of each Deliver is its message id. Returns these ids, and the number of dropped frames.
-    fn scan(u: &mut Unacked, now: u64) -> (Vec<MessageId>, u64) {
+    fn scan(unacked: &mut UnackedFrames, now: u64) -> (Vec<MessageId>, u64) {
         let mut due = Vec::new();
-        let dropped = u.scan(now, POLICY, "u1", |deliver| due.push(deliver[0].into()));
-        assert!(due.iter().all(|id| u.resent(*id, now)));
+        let dropped = unacked.scan(now, POLICY, "u1", |deliver| due.push(deliver[0].into()));
+        assert!(due.iter().all(|id| unacked.record_resend(*id, now)));
         (due, dropped)
     }
 
     #[test]
-    fn resends_until_the_bound() {
-        let mut u = Unacked::default();
-        u.push((1, 1), &Bytes::from_static(&[1]), 3, 0);
-        u.push((2, 2), &Bytes::from_static(&[2]), 3, 10);
-        assert_eq!(scan(&mut u, 59), (vec![], 0));
-        assert_eq!(scan(&mut u, 60), (vec![1], 0));
-        assert_eq!((u.ack((2, 2)), u.ack((2, 2)), u.resent(2, 60)), (Some(2), None, false));
-        assert_eq!(scan(&mut u, 120), (vec![1], 0));
-        assert_eq!(scan(&mut u, 180), (vec![], 1));
-        assert!(u.is_empty() && u.bytes == 0);
+    fn resends_until_limit() {
+        let mut unacked = UnackedFrames::default();
+        unacked.push((1, 1), &Bytes::from_static(&[1]), 3, 0);
+        unacked.push((2, 2), &Bytes::from_static(&[2]), 3, 10);
+        assert_eq!(scan(&mut unacked, 59), (vec![], 0));
+        assert_eq!(scan(&mut unacked, 60), (vec![1], 0));
+        assert_eq!((unacked.ack((2, 2)), unacked.ack((2, 2)), unacked.record_resend(2, 60)), (Some(2), None, false));
+        assert_eq!(scan(&mut unacked, 120), (vec![1], 0));
+        assert_eq!(scan(&mut unacked, 180), (vec![], 1));
+        assert!(unacked.is_empty() && unacked.bytes == 0);
     }
 
     #[test]
     fn is_bounded_by_count_and_bytes() {
-        let mut u = Unacked::default();
+        let mut unacked = UnackedFrames::default();
         for id in 0..1000 {
-            u.push((id, 0), &Bytes::new(), 1, 0);
+            unacked.push((id, 0), &Bytes::new(), 1, 0);
         }
-        assert_eq!(u.len(), RETRY_FRAMES_MAX);
-        assert_eq!((u.ack((0, 0)), u.ack((999, 0))), (None, Some(999)));
-        assert!(u.push((2000, 0), &Bytes::new(), RETRY_BYTES_MAX, 0) > 0);
-        assert_eq!(u.len(), 1);
+        assert_eq!(unacked.len(), RETRY_FRAMES_MAX);
+        assert_eq!((unacked.ack((0, 0)), unacked.ack((999, 0))), (None, Some(999)));
+        assert!(unacked.push((2000, 0), &Bytes::new(), RETRY_BYTES_MAX, 0) > 0);
+        assert_eq!(unacked.len(), 1);
     }
 
     #[test]
-    fn a_rounded_id_is_found_by_its_sequence() {
+    fn rounded_id_is_matched_by_seq() {
         // All three ids become `rounded` when a browser parses and writes them as JSON.
         let (first, rounded) = (2_134_882_005_774_475_264, 2_134_882_005_774_475_300);
         let sent = [(first, 7), (first + 1, 8), (first + 2, 8)];
-        let place = |named| find(sent.into_iter(), named);
-        assert_eq!((place((rounded, 7)), place((rounded, 8)), place((rounded, 9))), (Some(0), Some(1), None));
+        let index_of = |key| find_acked(sent.into_iter(), key);
+        assert_eq!((index_of((rounded, 7)), index_of((rounded, 8)), index_of((rounded, 9))), (Some(0), Some(1), None));
         // If the id is exact, the sequence does not matter.
-        assert_eq!((place((first + 2, 7)), place((first + 1_000, 7))), (Some(2), None));
+        assert_eq!((index_of((first + 2, 7)), index_of((first + 1_000, 7))), (Some(2), None));
     }
 }

@@ -14,47 +14,47 @@ use super::check_owner;
 
 /// Changes in progress, by bucket. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub struct Changes {
-    open: Arc<Mutex<HashMap<Bucket, u32>>>,
+pub struct ChangeTracker {
+    in_progress: Arc<Mutex<HashMap<Bucket, u32>>>,
 }
 
 /// Change in progress. Dropped when the change is over.
 #[derive(Debug)]
-pub struct Change {
-    changes: Changes,
+pub struct ChangeGuard {
+    tracker: ChangeTracker,
     bucket: Bucket,
 }
 
-impl Changes {
+impl ChangeTracker {
     /// Begins a change of rows of `bucket`.
     ///
     /// # Errors
     /// Another worker owns the bucket, or soon will. The caller finds the new owner in a later node table.
-    pub fn begin(&self, table: &TableWatch, me: InstanceName, bucket: Bucket) -> Result<Change, Status> {
+    pub fn begin(&self, table: &TableWatch, instance: InstanceName, bucket: Bucket) -> Result<ChangeGuard, Status> {
         // Count before checking the owner, so that a move waits for every change that has begun.
-        *self.open.lock().entry(bucket).or_default() += 1;
-        let change = Change { changes: self.clone(), bucket };
-        check_owner(table, me, bucket)?;
-        if table.get().moves(me.daemon, bucket) {
+        *self.in_progress.lock().entry(bucket).or_default() += 1;
+        let guard = ChangeGuard { tracker: self.clone(), bucket };
+        check_owner(table, instance, bucket)?;
+        if table.get().is_bucket_moving(instance.daemon, bucket) {
             return Err(with_code(Code::NotReady, "the key is moving to another owner"));
         }
-        Ok(change)
+        Ok(guard)
     }
 
     /// True when no change is in progress in the buckets that move in the pool of `daemon`.
     #[must_use]
-    pub fn has_let_go(&self, table: &Table, daemon: Daemon) -> bool {
-        !table.is_moving(daemon) || !self.open.lock().keys().any(|bucket| table.moves(daemon, *bucket))
+    pub fn can_move_buckets(&self, table: &Table, daemon: Daemon) -> bool {
+        !table.is_moving(daemon) || !self.in_progress.lock().keys().any(|bucket| table.is_bucket_moving(daemon, *bucket))
     }
 }
 
-impl Drop for Change {
+impl Drop for ChangeGuard {
     fn drop(&mut self) {
-        let mut open = self.changes.open.lock();
-        if let Some(count) = open.get_mut(&self.bucket) {
+        let mut in_progress = self.tracker.in_progress.lock();
+        if let Some(count) = in_progress.get_mut(&self.bucket) {
             *count -= 1;
             if *count == 0 {
-                open.remove(&self.bucket);
+                in_progress.remove(&self.bucket);
             }
         }
     }

@@ -13,38 +13,39 @@ use wk_proto::worker::v1::{
 use wk_types::ChannelType;
 use wk_types::channel::base_id;
 
-use super::{channel_of, ended};
-use crate::channel::members::Members;
-use crate::channel::pool::Ask;
-use crate::conversations::ledger::Ledger;
-use crate::conversations::rebuild::Rebuild;
+use super::{affected_channel, stopping_error};
+use crate::channel::member_change::MemberChange;
+use crate::channel::pool::Control;
+use crate::conversations::pending_updates::PendingUpdates;
+use crate::conversations::rebuild::RebuildJob;
 use crate::inbox::{Event, Inbox};
 
 #[derive(Debug, Clone)]
 pub struct ChannelAdminService {
     /// Inbox of the pool.
-    pub inbox: Arc<Inbox<Ask>>,
+    pub inbox: Arc<Inbox<Control>>,
     /// Applies changes of rows and lists.
-    pub ledger: Ledger,
+    pub pending_updates: PendingUpdates,
     /// Creates missing conversations.
-    pub rebuild: Rebuild,
+    pub rebuild: RebuildJob,
 }
 
 #[tonic::async_trait]
 impl ChannelAdmin for ChannelAdminService {
     async fn change(&self, request: Request<ChangeRequest>) -> Result<Response<ChangeReply>, Status> {
         let commands = request.into_inner().commands;
-        let mut channels: Vec<_> = commands.iter().filter_map(channel_of).map(|(id, kind)| (base_id(&id).to_owned(), kind)).collect();
+        let mut channels: Vec<_> =
+            commands.iter().filter_map(affected_channel).map(|(id, channel_type)| (base_id(&id).to_owned(), channel_type)).collect();
         channels.sort_unstable();
         channels.dedup();
-        let members = Members::after(&commands);
-        let told = |applied: bool| {
-            let (reply, heard) = oneshot::channel();
-            let members = if applied || members == Members::Same { members } else { Members::Unknown };
-            self.inbox.push(Event::Ask(Ask::Changed(channels, members, reply)));
-            async { heard.await.map_err(|_| ended()) }
+        let member_change = MemberChange::from_commands(&commands);
+        let invalidate = |applied: bool| {
+            let (reply_tx, reply_rx) = oneshot::channel();
+            let member_change = if applied || member_change == MemberChange::Unchanged { member_change } else { MemberChange::Unknown };
+            self.inbox.push(Event::Control(Control::Invalidate(channels, member_change, reply_tx)));
+            async { reply_rx.await.map_err(|_| stopping_error()) }
         };
-        Ok(Response::new(ChangeReply { index: self.ledger.change(commands, told).await? }))
+        Ok(Response::new(ChangeReply { index: self.pending_updates.apply_list_change(commands, invalidate).await? }))
     }
 
     async fn rebuild_conversations(
@@ -56,37 +57,41 @@ impl ChannelAdmin for ChannelAdminService {
     }
 
     async fn tags(&self, request: Request<TagsRequest>) -> Result<Response<TagsReply>, Status> {
-        let (reply, heard) = oneshot::channel();
-        self.inbox.push(Event::Ask(Ask::Tags(request.into_inner(), reply)));
-        heard.await.map(Response::new).map_err(|_| ended())
+        let (reply_tx, reply_rx) = oneshot::channel();
+        self.inbox.push(Event::Control(Control::ListTags(request.into_inner(), reply_tx)));
+        reply_rx.await.map(Response::new).map_err(|_| stopping_error())
     }
 
     async fn drop_tag(&self, request: Request<DropTagRequest>) -> Result<Response<DropTagReply>, Status> {
         let channel = request.into_inner().channel.unwrap_or_default();
-        let kind = ChannelType(u8::try_from(channel.r#type).unwrap_or(0));
-        let (reply, heard) = oneshot::channel();
-        self.inbox.push(Event::Ask(Ask::Changed(vec![(base_id(&channel.id).to_owned(), kind)], Members::Unknown, reply)));
-        heard.await.map_err(|_| ended())?;
+        let channel_type = ChannelType(u8::try_from(channel.r#type).unwrap_or(0));
+        let (reply_tx, reply_rx) = oneshot::channel();
+        self.inbox.push(Event::Control(Control::Invalidate(
+            vec![(base_id(&channel.id).to_owned(), channel_type)],
+            MemberChange::Unknown,
+            reply_tx,
+        )));
+        reply_rx.await.map_err(|_| stopping_error())?;
         Ok(Response::new(DropTagReply {}))
     }
 
     async fn forget(&self, _: Request<ForgetRequest>) -> Result<Response<ForgetReply>, Status> {
-        let (reply, heard) = oneshot::channel();
-        self.inbox.push(Event::Ask(Ask::Forget(reply)));
-        heard.await.map_err(|_| ended())?;
+        let (reply_tx, reply_rx) = oneshot::channel();
+        self.inbox.push(Event::Control(Control::InvalidateAll(reply_tx)));
+        reply_rx.await.map_err(|_| stopping_error())?;
         Ok(Response::new(ForgetReply {}))
     }
 
     async fn events(&self, request: Request<EventsRequest>) -> Result<Response<EventsReply>, Status> {
-        let (reply, answer) = oneshot::channel();
-        self.inbox.push(Event::Ask(Ask::Events(request.into_inner(), reply)));
-        Ok(Response::new(answer.await.map_err(|_| ended())?))
+        let (reply_tx, reply_rx) = oneshot::channel();
+        self.inbox.push(Event::Control(Control::ReadStreams(request.into_inner(), reply_tx)));
+        Ok(Response::new(reply_rx.await.map_err(|_| stopping_error())?))
     }
 
     async fn reload_system_uids(&self, _: Request<ReloadSystemUidsRequest>) -> Result<Response<ReloadSystemUidsReply>, Status> {
-        let (reply, heard) = oneshot::channel();
-        self.inbox.push(Event::Ask(Ask::ReloadSystemUids(reply)));
-        heard.await.map_err(|_| ended())?;
+        let (reply_tx, reply_rx) = oneshot::channel();
+        self.inbox.push(Event::Control(Control::ReloadSystemUids(reply_tx)));
+        reply_rx.await.map_err(|_| stopping_error())?;
         Ok(Response::new(ReloadSystemUidsReply {}))
     }
 }

@@ -18,76 +18,76 @@ use wk_proto::worker::v1::{
 use wk_rpc::clock::unix_ms;
 use wk_rpc::limits::CONTROL_DEADLINE;
 use wk_rpc::status::with_code;
-use wk_rpc::{ClusterData, TableWatch};
+use wk_rpc::{ClusterDataClient, TableWatch};
 use wk_types::{Bucket, ChannelType, ConnId, DeviceFlag, DeviceLevel, InstanceName, Reason};
 
-use super::changes::Changes;
-use super::{check_owner, ended, propose, routing_id, to_status};
-use crate::conversations::ledger::Ledger;
+use super::changes::ChangeTracker;
+use super::{check_owner, propose, routing_id, stopping_error, to_status};
+use crate::conversations::pending_updates::PendingUpdates;
 use crate::inbox::{Event, Inbox};
-use crate::limits::RULES_WAIT;
+use crate::limits::RULES_NOTIFY_TIMEOUT;
 use crate::user::kick;
-use crate::user::pool::Ask;
+use crate::user::pool::Control;
 
 /// Status of a successful call.
-const OK: u32 = 200;
+const STATUS_OK: u32 = 200;
 
 #[derive(Debug, Clone)]
 pub struct UserAdminService {
-    pub me: InstanceName,
+    pub instance: InstanceName,
     /// Inbox of the pool.
-    pub inbox: Arc<Inbox<Ask>>,
+    pub inbox: Arc<Inbox<Control>>,
     /// Client for rows of users.
-    pub cluster: ClusterData,
+    pub cluster: ClusterDataClient,
     /// Node table with the owners of the buckets.
     pub table: TableWatch,
     /// Links to the channel workers, for notices about changed rules.
     pub channels: LinkSet,
     /// Changes of rows in progress.
-    pub changes: Changes,
+    pub changes: ChangeTracker,
     /// Applies changes of rows and lists.
-    pub ledger: Ledger,
+    pub pending_updates: PendingUpdates,
     /// The backend signs tokens, so users may have a token without a device row.
     pub signs_tokens: bool,
 }
 
 impl UserAdminService {
     /// Drops cached rows of a uid. Returns when the pool has done so.
-    async fn changed(&self, uid: &str, flags: Vec<DeviceFlag>) -> Result<(), Status> {
-        let (reply, heard) = oneshot::channel();
-        self.inbox.push(Event::Ask(Ask::Changed(uid.to_owned(), flags, reply)));
-        heard.await.map_err(|_| ended())
+    async fn invalidate_cache(&self, uid: &str, flags: Vec<DeviceFlag>) -> Result<(), Status> {
+        let (reply_tx, reply_rx) = oneshot::channel();
+        self.inbox.push(Event::Control(Control::Invalidate(uid.to_owned(), flags, reply_tx)));
+        reply_rx.await.map_err(|_| stopping_error())
     }
 
     /// Reads the user's info, whether the user row exists, and the device rows.
-    async fn rows(&self, uid: &str, flags: &[DeviceFlag]) -> Result<(pb::ChannelInfoRow, bool, Vec<Option<pb::DeviceRow>>), Status> {
+    async fn read_rows(&self, uid: &str, flags: &[DeviceFlag]) -> Result<(pb::ChannelInfoRow, bool, Vec<Option<pb::DeviceRow>>), Status> {
         let key = |table: pb::Table, sub: u32| pb::Query {
             of: Some(pb::query::Of::Row(pb::RowKey { table: table.into(), id: uid.to_owned(), sub })),
         };
         let mut queries = vec![key(pb::Table::ChannelInfo, u32::from(ChannelType::PERSON.0)), key(pb::Table::User, 0)];
-        queries.extend(flags.iter().map(|f| key(pb::Table::Device, u32::from(f.0))));
-        let answers = self.cluster.lookup(queries).await.map_err(|e| to_status(&e))?;
-        if let Some(error) = answers.iter().find_map(|a| a.error.as_ref()) {
+        queries.extend(flags.iter().map(|flag| key(pb::Table::Device, u32::from(flag.0))));
+        let responses = self.cluster.lookup(queries).await.map_err(|e| to_status(&e))?;
+        if let Some(error) = responses.iter().find_map(|response| response.error.as_ref()) {
             return Err(with_code(error.code(), error.detail.clone()));
         }
-        let mut values = answers.into_iter().map(|a| a.value);
+        let mut values = responses.into_iter().map(|response| response.value);
         let unreadable = |_| with_code(Code::Unspecified, "stored row cannot be read");
-        let info = values.next().flatten().map(|v| pb::ChannelInfoRow::decode(&*v)).transpose().map_err(unreadable)?;
-        let user = values.next().flatten().is_some();
-        let devices = values.map(|value| value.map(|v| pb::DeviceRow::decode(&*v)).transpose().map_err(unreadable));
-        Ok((info.unwrap_or_default().at(unix_ms()), user, devices.collect::<Result<_, _>>()?))
+        let info = values.next().flatten().map(|bytes| pb::ChannelInfoRow::decode(&*bytes)).transpose().map_err(unreadable)?;
+        let user_exists = values.next().flatten().is_some();
+        let devices = values.map(|value| value.map(|bytes| pb::DeviceRow::decode(&*bytes)).transpose().map_err(unreadable));
+        Ok((info.unwrap_or_default().without_expired(unix_ms()), user_exists, devices.collect::<Result<_, _>>()?))
     }
 
-    /// Tells every channel worker that rules of a person have changed. Waits at most [`RULES_WAIT`] for them. A worker that is down needs no
+    /// Notifies every channel worker that rules of a user have changed. Waits at most [`RULES_NOTIFY_TIMEOUT`] for them. A worker that is down needs no
     /// notice, because it starts with an empty cache.
-    async fn tell_channels(&self, uid: &str) {
+    async fn notify_channel_workers(&self, uid: &str) {
         let body = Encoder::default().encode(&PersonRulesChanged { uid });
-        let bucket = Bucket::of(uid);
+        let bucket = Bucket::for_key(uid);
         let item = || Outgoing { bucket, kind: Kind::PersonRulesChanged, body: body.clone(), keep: Keep::UntilSettled };
-        let push = |place| self.channels.push_wait(place, item());
-        let waits: Vec<_> = self.channels.places().into_iter().map(push).collect();
+        let push = |worker| self.channels.push_to_acked(worker, item());
+        let waits: Vec<_> = self.channels.addrs().into_iter().map(push).collect();
         let all = futures_util::future::join_all(waits);
-        if tokio::time::timeout(RULES_WAIT, all).await.is_err() {
+        if tokio::time::timeout(RULES_NOTIFY_TIMEOUT, all).await.is_err() {
             tracing::warn!(uid, "not every channel worker has heard of changed rules in time");
         }
     }
@@ -96,117 +96,117 @@ impl UserAdminService {
 #[tonic::async_trait]
 impl UserAdmin for UserAdminService {
     async fn set_token(&self, request: Request<SetTokenRequest>) -> Result<Response<SetTokenReply>, Status> {
-        let r = request.into_inner();
-        let _change = self.changes.begin(&self.table, self.me, Bucket::of(&r.uid))?;
-        let flag = flag(r.device_flag)?;
-        let (info, user_exists, devices) = self.rows(&r.uid, &[flag]).await?;
-        let refused = match (info.ban, info.disband) {
+        let req = request.into_inner();
+        let _guard = self.changes.begin(&self.table, self.instance, Bucket::for_key(&req.uid))?;
+        let flag = parse_device_flag(req.device_flag)?;
+        let (info, user_exists, devices) = self.read_rows(&req.uid, &[flag]).await?;
+        let refusal = match (info.ban, info.disband) {
             (true, _) => Some(Reason::BAN),
             (_, true) => Some(Reason::DISBAND),
             _ => None,
         };
-        if let Some(reason) = refused {
+        if let Some(reason) = refusal {
             return Ok(Response::new(SetTokenReply { status: u32::from(reason.0) }));
         }
         let mut commands = Vec::with_capacity(2);
         if !user_exists {
             let row = pb::UserRow { created_at_ms: unix_ms() };
-            commands.push(put(&r.uid, pb::Table::User, 0, row.encode_to_vec()));
+            commands.push(put_command(&req.uid, pb::Table::User, 0, row.encode_to_vec()));
         }
         let quit_ms = devices.into_iter().flatten().next().map_or(0, |device| device.quit_ms);
-        let row = pb::DeviceRow { token: r.token, level: r.device_level, updated_at_ms: unix_ms(), quit_ms };
-        commands.push(put(&r.uid, pb::Table::Device, r.device_flag, row.encode_to_vec()));
-        let stored = propose(&self.cluster, commands, Instant::now() + CONTROL_DEADLINE).await;
-        self.changed(&r.uid, vec![flag]).await?;
-        stored?;
-        if r.device_level == u32::from(DeviceLevel::MASTER.0) {
-            self.inbox.push(Event::Ask(Ask::Kick(r.uid, vec![flag], kick::BY_TOKEN)));
+        let row = pb::DeviceRow { token: req.token, level: req.device_level, updated_at_ms: unix_ms(), quit_ms };
+        commands.push(put_command(&req.uid, pb::Table::Device, req.device_flag, row.encode_to_vec()));
+        let result = propose(&self.cluster, commands, Instant::now() + CONTROL_DEADLINE).await;
+        self.invalidate_cache(&req.uid, vec![flag]).await?;
+        result?;
+        if req.device_level == u32::from(DeviceLevel::MASTER.0) {
+            self.inbox.push(Event::Control(Control::Kick(req.uid, vec![flag], kick::BY_TOKEN)));
         }
-        Ok(Response::new(SetTokenReply { status: OK }))
+        Ok(Response::new(SetTokenReply { status: STATUS_OK }))
     }
 
     async fn quit(&self, request: Request<QuitRequest>) -> Result<Response<QuitReply>, Status> {
-        let r = request.into_inner();
-        let _change = self.changes.begin(&self.table, self.me, Bucket::of(&r.uid))?;
-        let flags = match u32::try_from(r.device_flag) {
-            Ok(number) => vec![flag(number)?],
+        let req = request.into_inner();
+        let _guard = self.changes.begin(&self.table, self.instance, Bucket::for_key(&req.uid))?;
+        let flags = match u32::try_from(req.device_flag) {
+            Ok(value) => vec![parse_device_flag(value)?],
             Err(_) => DeviceFlag::STANDARD.to_vec(),
         };
-        let (_, _, devices) = self.rows(&r.uid, &flags).await?;
+        let (_, _, devices) = self.read_rows(&req.uid, &flags).await?;
         let now_ms = unix_ms();
         let row = pb::DeviceRow { token: String::new(), level: u32::from(DeviceLevel::MASTER.0), updated_at_ms: now_ms, quit_ms: now_ms };
         let value = row.encode_to_vec();
         let stored = flags.iter().zip(devices).filter(|(_, device)| device.is_some() || self.signs_tokens);
-        let commands: Vec<_> = stored.map(|(f, _)| put(&r.uid, pb::Table::Device, u32::from(f.0), value.clone())).collect();
+        let commands: Vec<_> = stored.map(|(flag, _)| put_command(&req.uid, pb::Table::Device, u32::from(flag.0), value.clone())).collect();
         if !commands.is_empty() {
             let stored = propose(&self.cluster, commands, Instant::now() + CONTROL_DEADLINE).await;
-            self.changed(&r.uid, flags.clone()).await?;
+            self.invalidate_cache(&req.uid, flags.clone()).await?;
             stored?;
         }
-        self.inbox.push(Event::Ask(Ask::Kick(r.uid, flags, kick::BY_QUIT)));
+        self.inbox.push(Event::Control(Control::Kick(req.uid, flags, kick::BY_QUIT)));
         Ok(Response::new(QuitReply {}))
     }
 
     async fn kick(&self, request: Request<KickRequest>) -> Result<Response<KickReply>, Status> {
         let KickRequest { uid, conn, silent } = request.into_inner();
-        check_owner(&self.table, self.me, Bucket::of(&uid))?;
-        let order = if silent { kick::IN_SILENCE } else { kick::BY_OPERATOR };
-        self.inbox.push(Event::Ask(Ask::KickConn(uid, ConnId(conn), order)));
+        check_owner(&self.table, self.instance, Bucket::for_key(&uid))?;
+        let action = if silent { kick::SILENT } else { kick::BY_OPERATOR };
+        self.inbox.push(Event::Control(Control::KickConn(uid, ConnId(conn), action)));
         Ok(Response::new(KickReply {}))
     }
 
     async fn online(&self, request: Request<OnlineRequest>) -> Result<Response<OnlineReply>, Status> {
         let uids = request.into_inner().uids;
         for uid in &uids {
-            check_owner(&self.table, self.me, Bucket::of(uid))?;
+            check_owner(&self.table, self.instance, Bucket::for_key(uid))?;
         }
-        let (reply, answer) = oneshot::channel();
-        self.inbox.push(Event::Ask(Ask::Online(uids, reply)));
-        let conns = answer.await.map_err(|_| ended())?;
+        let (reply_tx, reply_rx) = oneshot::channel();
+        self.inbox.push(Event::Control(Control::Online(uids, reply_tx)));
+        let conns = reply_rx.await.map_err(|_| stopping_error())?;
         let conns = conns.ok_or_else(|| with_code(Code::NotReady, "sessions are not complete yet"))?;
         Ok(Response::new(OnlineReply { conns }))
     }
 
     async fn logins(&self, request: Request<LoginsRequest>) -> Result<Response<LoginsReply>, Status> {
-        let (reply, answer) = oneshot::channel();
-        self.inbox.push(Event::Ask(Ask::Logins(request.into_inner(), reply)));
-        Ok(Response::new(answer.await.map_err(|_| ended())?))
+        let (reply_tx, reply_rx) = oneshot::channel();
+        self.inbox.push(Event::Control(Control::Logins(request.into_inner(), reply_tx)));
+        Ok(Response::new(reply_rx.await.map_err(|_| stopping_error())?))
     }
 
     async fn forget(&self, _: Request<ForgetRequest>) -> Result<Response<ForgetReply>, Status> {
-        let (reply, heard) = oneshot::channel();
-        self.inbox.push(Event::Ask(Ask::Forget(reply)));
-        heard.await.map_err(|_| ended())?;
+        let (reply_tx, reply_rx) = oneshot::channel();
+        self.inbox.push(Event::Control(Control::InvalidateAll(reply_tx)));
+        reply_rx.await.map_err(|_| stopping_error())?;
         Ok(Response::new(ForgetReply {}))
     }
 
     async fn change(&self, request: Request<ChangeRequest>) -> Result<Response<ChangeReply>, Status> {
         let commands = request.into_inner().commands;
         let uid = routing_id(&commands)?.to_owned();
-        let flags = commands.iter().filter_map(device_flag).collect();
-        let told = |_| async {
-            self.changed(&uid, flags).await?;
-            self.tell_channels(&uid).await;
+        let flags = commands.iter().filter_map(changed_device_flag).collect();
+        let invalidate = |_| async {
+            self.invalidate_cache(&uid, flags).await?;
+            self.notify_channel_workers(&uid).await;
             Ok(())
         };
-        Ok(Response::new(ChangeReply { index: self.ledger.change(commands, told).await? }))
+        Ok(Response::new(ChangeReply { index: self.pending_updates.apply_list_change(commands, invalidate).await? }))
     }
 }
 
-fn flag(number: u32) -> Result<DeviceFlag, Status> {
-    u8::try_from(number).map(DeviceFlag).map_err(|_| with_code(Code::Rejected, "device flag is above 255"))
+fn parse_device_flag(value: u32) -> Result<DeviceFlag, Status> {
+    u8::try_from(value).map(DeviceFlag).map_err(|_| with_code(Code::Rejected, "device flag is above 255"))
 }
 
-fn put(uid: &str, table: pb::Table, sub: u32, value: Vec<u8>) -> pb::Command {
+fn put_command(uid: &str, table: pb::Table, sub: u32, value: Vec<u8>) -> pb::Command {
     let key = pb::RowKey { table: table.into(), id: uid.to_owned(), sub };
     let change = pb::command::Change::Put(pb::PutRow { key: Some(key), value });
     pb::Command { routing_id: uid.to_owned(), change: Some(change) }
 }
 
 /// Flag of the device row that a command changes.
-fn device_flag(command: &pb::Command) -> Option<DeviceFlag> {
+fn changed_device_flag(command: &pb::Command) -> Option<DeviceFlag> {
     let key = match command.change.as_ref()? {
-        pb::command::Change::Put(put) => put.key.as_ref()?,
+        pb::command::Change::Put(put_command) => put_command.key.as_ref()?,
         pb::command::Change::Delete(key) => key,
         _ => return None,
     };

@@ -10,8 +10,8 @@ use wk_proto::cluster::v1 as pb;
 use wk_types::{ConnId, DeviceFlag, DeviceLevel};
 use wk_wire::crypto::SessionKeys;
 
-use crate::cache::TwoGen;
-use crate::gateways::{self, Life, Void};
+use crate::cache::TwoGenCache;
+use crate::gateways::{self, GatewayIncarnation, SessionFilter};
 use crate::limits::USER_ROWS_MAX;
 use crate::row_versions::RowVersions;
 
@@ -20,7 +20,7 @@ use crate::row_versions::RowVersions;
 pub struct Session {
     pub conn: ConnId,
     /// Gateway that holds the connection.
-    pub gateway: Life,
+    pub gateway: GatewayIncarnation,
     pub uid: Arc<str>,
     pub device_id: Box<str>,
     /// Device class.
@@ -28,24 +28,23 @@ pub struct Session {
     pub level: DeviceLevel,
     /// Session keys; `None` if payloads are not encrypted.
     pub keys: Option<SessionKeys>,
-    /// The user has shown a valid token.
-    pub proven: bool,
+    pub has_valid_token: bool,
     /// A kick is in progress, so the connection is not kicked again.
     pub kicked: bool,
 }
 
 impl Session {
     /// Session of a connection about which this worker knows only that it has closed.
-    pub fn gone(closed: &item::Closed<'_>, gateway: Life) -> Self {
+    pub fn from_closed(conn_closed: &item::ConnClosed<'_>, gateway: GatewayIncarnation) -> Self {
         Self {
-            conn: closed.conn,
+            conn: conn_closed.conn,
             gateway,
-            uid: closed.uid.into(),
+            uid: conn_closed.uid.into(),
             device_id: Box::default(),
-            flag: closed.device_flag,
+            flag: conn_closed.device_flag,
             level: DeviceLevel::SLAVE,
             keys: None,
-            proven: false,
+            has_valid_token: false,
             kicked: false,
         }
     }
@@ -64,13 +63,13 @@ impl Presence {
     }
 
     /// Connections of a uid.
-    pub fn of<'a>(&'a self, uid: &str) -> impl Iterator<Item = &'a Session> {
-        let conns = self.users.get(uid).map_or(&[][..], |c| c);
-        conns.iter().filter_map(|c| self.conns.get(c))
+    pub fn user_sessions<'a>(&'a self, uid: &str) -> impl Iterator<Item = &'a Session> {
+        let conns = self.users.get(uid).map_or(&[][..], |conn| conn);
+        conns.iter().filter_map(|conn| self.conns.get(conn))
     }
 
     /// Marks a connection as kicked.
-    pub fn kicked(&mut self, conn: ConnId) {
+    pub fn mark_kicked(&mut self, conn: ConnId) {
         if let Some(session) = self.conns.get_mut(&conn) {
             session.kicked = true;
         }
@@ -92,7 +91,7 @@ impl Presence {
     pub fn remove(&mut self, conn: ConnId) -> Option<Session> {
         let session = self.conns.remove(&conn)?;
         if let Some(conns) = self.users.get_mut(&*session.uid) {
-            conns.retain(|c| *c != conn);
+            conns.retain(|other| *other != conn);
             if conns.is_empty() {
                 self.users.remove(&*session.uid);
             }
@@ -100,17 +99,17 @@ impl Presence {
         Some(session)
     }
 
-    /// Removes and returns the sessions of the gateway processes that `void` selects.
-    pub fn void(&mut self, void: Void) -> Vec<Session> {
-        let hit = self.conns.values().filter(|s| void.hits(s.gateway));
-        let conns: Vec<ConnId> = hit.map(|s| s.conn).collect();
+    /// Removes and returns the sessions of the gateway processes that `filter` selects.
+    pub fn remove_stale(&mut self, filter: SessionFilter) -> Vec<Session> {
+        let matching = self.conns.values().filter(|session| filter.matches(session.gateway));
+        let conns: Vec<ConnId> = matching.map(|session| session.conn).collect();
         conns.into_iter().filter_map(|conn| self.remove(conn)).collect()
     }
 
-    /// Removes the sessions of users for whom `owned` is false, and returns them.
-    pub fn keep(&mut self, owned: impl Fn(&str) -> bool) -> Vec<Session> {
-        let gone = self.users.iter().filter(|(uid, _)| !owned(uid)).flat_map(|(_, conns)| conns.iter().copied());
-        gone.collect::<Vec<_>>().into_iter().filter_map(|conn| self.remove(conn)).collect()
+    /// Removes the sessions of users for whom `is_owned` is false, and returns them.
+    pub fn remove_unowned(&mut self, is_owned: impl Fn(&str) -> bool) -> Vec<Session> {
+        let unowned = self.users.iter().filter(|(uid, _)| !is_owned(uid)).flat_map(|(_, conns)| conns.iter().copied());
+        unowned.collect::<Vec<_>>().into_iter().filter_map(|conn| self.remove(conn)).collect()
     }
 
     /// Number of connections.
@@ -136,13 +135,13 @@ impl Presence {
         assert_eq!(self.conns.len(), self.users.values().map(SmallVec::len).sum::<usize>());
         for (uid, conns) in &self.users {
             assert!(!conns.is_empty());
-            assert!(conns.iter().all(|c| self.conns[c].uid == *uid));
+            assert!(conns.iter().all(|conn| self.conns[conn].uid == *uid));
         }
     }
 }
 
 /// Session from an item of a gateway.
-pub fn session(item: &item::Session<'_>, gateway: Life) -> Session {
+pub fn parse_session(item: &item::Session<'_>, gateway: GatewayIncarnation) -> Session {
     Session {
         conn: item.conn,
         gateway,
@@ -150,15 +149,15 @@ pub fn session(item: &item::Session<'_>, gateway: Life) -> Session {
         device_id: item.device_id.into(),
         flag: item.device_flag,
         level: item.device_level,
-        keys: gateways::keys(item),
-        proven: item.proven,
+        keys: gateways::session_keys(item),
+        has_valid_token: item.has_valid_token,
         kicked: false,
     }
 }
 
 /// Part of a user's `ChannelInfoRow` (uid, 1) that decisions need.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Info {
+pub struct Restrictions {
     /// The user may not connect.
     pub ban: bool,
     /// The user may not get a token.
@@ -167,27 +166,33 @@ pub struct Info {
     pub send_ban: bool,
 }
 
-/// [`Info`] as it is stored, with the ends of temporary bans. Unit: ms since 1970.
+/// [`Restrictions`] as it is stored, with the ends of temporary bans. Unit: ms since 1970.
 #[derive(Debug, Clone, Copy)]
-struct StoredInfo {
-    info: Info,
+struct StoredRestrictions {
+    restrictions: Restrictions,
     ban_until_ms: i64,
     send_ban_until_ms: i64,
 }
 
-impl StoredInfo {
-    fn of(row: &pb::ChannelInfoRow) -> Self {
-        let until = |bar: &Option<pb::Bar>| bar.as_ref().map(|bar| bar.until_ms).filter(|until| *until != 0).unwrap_or(i64::MAX);
+impl StoredRestrictions {
+    fn from_row(row: &pb::ChannelInfoRow) -> Self {
+        let expiry_ms = |restriction: &Option<pb::Bar>| {
+            restriction.as_ref().map(|restriction| restriction.until_ms).filter(|expiry_ms| *expiry_ms != 0).unwrap_or(i64::MAX)
+        };
         Self {
-            info: Info { ban: row.ban, disband: row.disband, send_ban: row.send_ban },
-            ban_until_ms: until(&row.banned),
-            send_ban_until_ms: until(&row.muted),
+            restrictions: Restrictions { ban: row.ban, disband: row.disband, send_ban: row.send_ban },
+            ban_until_ms: expiry_ms(&row.banned),
+            send_ban_until_ms: expiry_ms(&row.muted),
         }
     }
 
-    fn at(self, now_ms: i64) -> Info {
-        let Self { info, ban_until_ms, send_ban_until_ms } = self;
-        Info { ban: info.ban && now_ms < ban_until_ms, send_ban: info.send_ban && now_ms < send_ban_until_ms, ..info }
+    fn effective_at(self, now_ms: i64) -> Restrictions {
+        let Self { restrictions, ban_until_ms, send_ban_until_ms } = self;
+        Restrictions {
+            ban: restrictions.ban && now_ms < ban_until_ms,
+            send_ban: restrictions.send_ban && now_ms < send_ban_until_ms,
+            ..restrictions
+        }
     }
 }
 
@@ -209,9 +214,9 @@ impl std::fmt::Debug for Device {
 
 /// Row that a decision needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Want {
+pub enum RowKind {
     /// Info of (uid, 1).
-    Info,
+    Restrictions,
     /// Device row.
     Device(DeviceFlag),
     /// Whether the user row exists. It is created with the first token.
@@ -220,30 +225,30 @@ pub enum Want {
 
 /// Cached rows of owned uids. Only this process changes these rows, so a cached row is valid until this process replaces it.
 #[derive(Debug)]
-pub struct Rows {
-    infos: TwoGen<Box<str>, StoredInfo>,
-    devices: TwoGen<(Box<str>, u8), Option<Device>>,
+pub struct RowCache {
+    restrictions: TwoGenCache<Box<str>, StoredRestrictions>,
+    devices: TwoGenCache<(Box<str>, u8), Option<Device>>,
     /// Whether a token was ever set, by visitor.
-    visitors: TwoGen<Box<str>, bool>,
+    visitors: TwoGenCache<Box<str>, bool>,
     /// Versions of the rows. A row that was queried before a change is not cached.
     versions: RowVersions,
 }
 
-impl Default for Rows {
+impl Default for RowCache {
     fn default() -> Self {
         Self {
-            infos: TwoGen::new(USER_ROWS_MAX),
-            devices: TwoGen::new(USER_ROWS_MAX),
-            visitors: TwoGen::new(USER_ROWS_MAX),
+            restrictions: TwoGenCache::new(USER_ROWS_MAX),
+            devices: TwoGenCache::new(USER_ROWS_MAX),
+            visitors: TwoGenCache::new(USER_ROWS_MAX),
             versions: RowVersions::default(),
         }
     }
 }
 
-impl Rows {
-    /// Cached info of a user, without bans that have expired at `now_ms`. Unit: ms since 1970.
-    pub fn info(&mut self, uid: &str, now_ms: i64) -> Option<Info> {
-        self.infos.get(uid).map(|stored| stored.at(now_ms))
+impl RowCache {
+    /// Cached restrictions of a user, without bans that have expired at `now_ms`. Unit: ms since 1970.
+    pub fn restrictions(&mut self, uid: &str, now_ms: i64) -> Option<Restrictions> {
+        self.restrictions.get(uid).map(|stored| stored.effective_at(now_ms))
     }
 
     /// Device row, if it is cached; `Some(None)`: there is no such row.
@@ -256,41 +261,41 @@ impl Rows {
         self.visitors.get(visitor)
     }
 
-    /// Version to pass to [`Rows::learn`] with the answer to a query.
+    /// Version to pass to [`RowCache::insert_if_current`] with the response to a query.
     pub fn version(&self, uid: &str) -> u32 {
-        self.versions.of(uid)
+        self.versions.get(uid)
     }
 
     /// Caches a queried row, unless it has changed since the query. In that case it returns false, and the row must be queried again.
     ///
     /// # Errors
     /// The stored bytes are not a valid row.
-    pub fn learn(&mut self, uid: &str, want: Want, value: Option<&[u8]>, version: u32) -> Result<bool, prost::DecodeError> {
+    pub fn insert_if_current(&mut self, uid: &str, kind: RowKind, value: Option<&[u8]>, version: u32) -> Result<bool, prost::DecodeError> {
         if version != self.version(uid) {
             return Ok(false);
         }
-        match want {
-            Want::Info => {
+        match kind {
+            RowKind::Restrictions => {
                 let row = value.map(pb::ChannelInfoRow::decode).transpose()?.unwrap_or_default();
-                self.infos.insert(uid.into(), StoredInfo::of(&row));
+                self.restrictions.insert(uid.into(), StoredRestrictions::from_row(&row));
             }
-            Want::Device(flag) => {
+            RowKind::Device(flag) => {
                 let row = value.map(pb::DeviceRow::decode).transpose()?;
-                let row = row.map(|r| {
-                    let level = DeviceLevel(u8::try_from(r.level).unwrap_or(0));
-                    Device { token: r.token.into(), level, quit_ms: r.quit_ms }
+                let row = row.map(|stored| {
+                    let level = DeviceLevel(u8::try_from(stored.level).unwrap_or(0));
+                    Device { token: stored.token.into(), level, quit_ms: stored.quit_ms }
                 });
                 self.devices.insert((uid.into(), flag.0), row);
             }
-            Want::User => self.visitors.insert(uid.into(), value.is_some()),
+            RowKind::User => self.visitors.insert(uid.into(), value.is_some()),
         }
         Ok(true)
     }
 
-    /// Drops cached rows of a uid after a change. Answers to queries in flight will not be cached.
-    pub fn changed(&mut self, uid: &str, flags: impl IntoIterator<Item = DeviceFlag>) {
-        self.versions.raise(uid);
-        self.infos.remove(uid);
+    /// Drops cached rows of a uid after a change. Responses to queries in flight will not be cached.
+    pub fn invalidate(&mut self, uid: &str, flags: impl IntoIterator<Item = DeviceFlag>) {
+        self.versions.bump(uid);
+        self.restrictions.remove(uid);
         self.visitors.remove(uid);
         for flag in flags {
             self.devices.remove(&(Box::from(uid), flag.0));
@@ -299,15 +304,15 @@ impl Rows {
 
     /// Drops all rows, because their owner or content may have changed.
     pub fn clear(&mut self) {
-        self.infos.clear();
+        self.restrictions.clear();
         self.devices.clear();
         self.visitors.clear();
-        self.versions.raise_all();
+        self.versions.bump_all();
     }
 
     /// Number of cached rows.
     pub fn len(&self) -> usize {
-        self.infos.len() + self.devices.len() + self.visitors.len()
+        self.restrictions.len() + self.devices.len() + self.visitors.len()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -316,11 +321,11 @@ impl Rows {
 }
 
 /// The query for a row.
-pub fn query(uid: &str, want: Want) -> pb::Query {
-    let (table, sub) = match want {
-        Want::Info => (pb::Table::ChannelInfo, u32::from(wk_types::ChannelType::PERSON.0)),
-        Want::Device(flag) => (pb::Table::Device, u32::from(flag.0)),
-        Want::User => (pb::Table::User, 0),
+pub fn row_query(uid: &str, kind: RowKind) -> pb::Query {
+    let (table, sub) = match kind {
+        RowKind::Restrictions => (pb::Table::ChannelInfo, u32::from(wk_types::ChannelType::PERSON.0)),
+        RowKind::Device(flag) => (pb::Table::Device, u32::from(flag.0)),
+        RowKind::User => (pb::Table::User, 0),
     };
     let key = pb::RowKey { table: table.into(), id: uid.to_owned(), sub };
     pb::Query { of: Some(pb::query::Of::Row(key)) }

@@ -7,151 +7,182 @@ use wk_link::item;
 use wk_proto::worker::v1::Cause;
 use wk_types::{ConnId, DeviceFlag, DeviceLevel, Reason};
 
-use super::cache::{Session, Want};
-use super::handle::{Out, Step, Users, Work};
-use super::login::Proof;
+use super::cache::{RowKind, Session};
+use super::handler::{Output, Progress, UserWorker, WorkItem};
+use super::login::Credential;
 use super::{kick, login};
 use crate::origin::{Now, Origin};
 
 /// Result of an accepted login.
-struct Access {
+struct Admission {
     level: DeviceLevel,
-    keys: login::Keys,
-    /// The user has shown a valid token.
-    proven: bool,
+    keys: login::KeyExchange,
+    has_valid_token: bool,
 }
 
-impl Users {
+impl UserWorker {
     /// Handles one CONNECT.
-    pub(super) fn connect(&mut self, work: &Work, c: &item::Connect<'_>, now: Now, out: &mut impl Out) -> Step {
-        if let Some(session) = self.presence.get(c.conn) {
+    pub(super) fn handle_connect(
+        &mut self,
+        work_item: &WorkItem,
+        connect: &item::Connect<'_>,
+        now: Now,
+        output: &mut impl Output,
+    ) -> Progress {
+        if let Some(session) = self.presence.get(connect.conn) {
             // A replay. The gateway has registered the session, so it already has the CONNACK with these keys.
-            self.tell(session, true, Some(work.origin), now, out);
-            out.settle(work.origin);
-            return Step::Done;
+            self.report_presence(session, true, Some(work_item.origin), now, output);
+            output.settle(work_item.origin);
+            return Progress::Done;
         }
-        if !self.gateways.complete() {
-            self.park(work, out);
-            return Step::Done;
+        if !self.gateways.is_complete() {
+            self.park(work_item, output);
+            return Progress::Done;
         }
-        let mut proof = login::proof(&self.rules, c.uid);
-        if proof == Proof::TokenOnceSet {
-            let Some(has_token) = self.rows.has_token(c.uid) else { return Step::Need(Want::User) };
-            proof = if has_token { Proof::Token } else { Proof::None };
+        let mut credential = login::required_credential(&self.rules, connect.uid);
+        if credential == Credential::TokenIfSet {
+            let Some(has_token) = self.rows.has_token(connect.uid) else { return Progress::NeedsRow(RowKind::User) };
+            credential = if has_token { Credential::Token } else { Credential::None };
         }
-        let mut device = match (proof == Proof::Token).then(|| self.rows.device(c.uid, c.device_flag)) {
+        let mut device = match (credential == Credential::Token).then(|| self.rows.device(connect.uid, connect.device_flag)) {
             None => None,
-            Some(None) => return Step::Need(Want::Device(c.device_flag)),
+            Some(None) => return Progress::NeedsRow(RowKind::Device(connect.device_flag)),
             Some(Some(row)) => row,
         };
-        if proof == Proof::Token && !DeviceFlag::STANDARD.contains(&c.device_flag) && self.rules.token_keys.may_have_signed(c.token) {
+        if credential == Credential::Token
+            && !DeviceFlag::STANDARD.contains(&connect.device_flag)
+            && self.rules.token_keys.may_have_signed(connect.token)
+        {
             // Signing out all devices writes only the rows of the standard classes, but it revokes the signed tokens of all classes.
-            let mut everywhere_ms = i64::MAX;
+            let mut all_quit_ms = i64::MAX;
             for flag in DeviceFlag::STANDARD {
-                let Some(row) = self.rows.device(c.uid, flag) else { return Step::Need(Want::Device(flag)) };
-                everywhere_ms = everywhere_ms.min(row.map_or(0, |row| row.quit_ms));
+                let Some(row) = self.rows.device(connect.uid, flag) else { return Progress::NeedsRow(RowKind::Device(flag)) };
+                all_quit_ms = all_quit_ms.min(row.map_or(0, |row| row.quit_ms));
             }
             let device = device.get_or_insert_default();
-            device.quit_ms = device.quit_ms.max(everywhere_ms);
+            device.quit_ms = device.quit_ms.max(all_quit_ms);
         }
-        let Some(info) = self.rows.info(c.uid, now.unix_ms) else { return Step::Need(Want::Info) };
-        let verdict = login::admit(&self.rules, proof, c, device.as_ref(), info, now.unix_ms);
-        match verdict.and_then(|level| Ok(Access { level, keys: login::agree(&self.rules, c)?, proven: proof != Proof::None })) {
-            Ok(access) => self.let_in(work, c, &access, now, out),
+        let Some(restrictions) = self.rows.restrictions(connect.uid, now.unix_ms) else { return Progress::NeedsRow(RowKind::Restrictions) };
+        let verdict = login::authenticate(&self.rules, credential, connect, device.as_ref(), restrictions, now.unix_ms);
+        match verdict.and_then(|level| {
+            Ok(Admission { level, keys: login::negotiate_keys(&self.rules, connect)?, has_valid_token: credential != Credential::None })
+        }) {
+            Ok(admission) => self.accept_login(work_item, connect, &admission, now, output),
             Err(reason) => {
-                let cause = login::cause(&self.rules, proof, c, device.as_ref(), reason, now.unix_ms);
-                let refusal =
-                    (cause == Cause::SignedToken).then(|| login::level(&self.rules, c, device.as_ref(), now.unix_ms).err()).flatten();
-                let detail = refusal.inspect(|refusal| refusal.log(c.uid)).map(|refusal| refusal.to_string()).unwrap_or_default();
-                self.refused.note(c, reason, (cause, detail), now.unix_ms);
-                self.refuse_connect(work.origin, c, reason, now, out);
+                let cause = login::refusal_cause(&self.rules, credential, connect, device.as_ref(), reason, now.unix_ms);
+                let refusal = (cause == Cause::SignedToken)
+                    .then(|| login::token_level(&self.rules, connect, device.as_ref(), now.unix_ms).err())
+                    .flatten();
+                let detail = refusal.inspect(|refusal| refusal.log(connect.uid)).map(|refusal| refusal.to_string()).unwrap_or_default();
+                self.refused_logins.record(connect, reason, (cause, detail), now.unix_ms);
+                self.refuse_connect(work_item.origin, connect, reason, now, output);
             }
         }
-        Step::Done
+        Progress::Done
     }
 
-    fn let_in(&mut self, work: &Work, c: &item::Connect<'_>, access: &Access, now: Now, out: &mut impl Out) {
-        let Access { level, keys, proven } = access;
-        let (level, proven) = (*level, *proven);
-        let same_flag = self.presence.of(c.uid).filter(|s| s.flag == c.device_flag && !s.kicked);
-        let orders: SmallVec<[(ConnId, kick::Order); 2]> =
-            same_flag.filter_map(|s| Some((s.conn, kick::by_login(level, c.device_id, &s.device_id)?))).collect();
-        for (conn, order) in orders {
-            self.kick(conn, order, now, out);
+    fn accept_login(
+        &mut self,
+        work_item: &WorkItem,
+        connect: &item::Connect<'_>,
+        admission: &Admission,
+        now: Now,
+        output: &mut impl Output,
+    ) {
+        let Admission { level, keys, has_valid_token } = admission;
+        let (level, has_valid_token) = (*level, *has_valid_token);
+        let same_flag = self.presence.user_sessions(connect.uid).filter(|session| session.flag == connect.device_flag && !session.kicked);
+        let kicks: SmallVec<[(ConnId, kick::KickAction); 2]> =
+            same_flag.filter_map(|session| Some((session.conn, kick::by_login(level, connect.device_id, &session.device_id)?))).collect();
+        for (conn, action) in kicks {
+            self.kick(conn, action, now, output);
         }
         let session = Session {
-            conn: c.conn,
-            gateway: work.sender.life(),
-            uid: Arc::from(c.uid),
-            device_id: c.device_id.into(),
-            flag: c.device_flag,
+            conn: connect.conn,
+            gateway: work_item.sender.gateway_incarnation(),
+            uid: Arc::from(connect.uid),
+            device_id: connect.device_id.into(),
+            flag: connect.device_flag,
             level,
-            keys: keys.keys,
-            proven,
+            keys: keys.session_keys,
+            has_valid_token,
             kicked: false,
         };
         self.presence.insert(session.clone());
-        self.tell(&session, true, Some(work.origin), now, out);
+        self.report_presence(&session, true, Some(work_item.origin), now, output);
         self.counts.logins += 1;
-        let (aes_key, aes_iv) = keys.keys.map_or(([0; 16], [0; 16]), |k| halves(&k.to_bytes()));
-        let x = item::Connack {
-            conn: c.conn,
+        let (aes_key, aes_iv) = keys.session_keys.map_or(([0; 16], [0; 16]), |session_keys| split_key_iv(&session_keys.to_bytes()));
+        let connack = item::Connack {
+            conn: connect.conn,
             reason: Reason::SUCCESS,
             device_level: level,
-            encrypted: keys.keys.is_some(),
-            time_diff_ms: now.unix_ms.saturating_sub(c.client_timestamp_ms),
+            encrypted: keys.session_keys.is_some(),
+            time_diff_ms: now.unix_ms.saturating_sub(connect.client_timestamp_ms),
             aes_key,
             aes_iv,
             server_key: &keys.server_key,
             salt: &keys.salt,
-            proven,
+            has_valid_token,
         };
-        out.connack(&x, work.origin);
+        output.send_connack(&connack, work_item.origin);
     }
 
-    pub(super) fn refuse_connect(&mut self, origin: Origin, c: &item::Connect<'_>, reason: Reason, now: Now, out: &mut impl Out) {
+    pub(super) fn refuse_connect(
+        &mut self,
+        origin: Origin,
+        connect: &item::Connect<'_>,
+        reason: Reason,
+        now: Now,
+        output: &mut impl Output,
+    ) {
         self.counts.refused_logins += 1;
-        let x = item::Connack {
-            conn: c.conn,
+        let connack = item::Connack {
+            conn: connect.conn,
             reason,
             device_level: DeviceLevel::SLAVE,
             encrypted: false,
-            time_diff_ms: now.unix_ms.saturating_sub(c.client_timestamp_ms),
+            time_diff_ms: now.unix_ms.saturating_sub(connect.client_timestamp_ms),
             aes_key: [0; 16],
             aes_iv: [0; 16],
             server_key: "",
             salt: "",
-            proven: false,
+            has_valid_token: false,
         };
-        out.connack(&x, origin);
+        output.send_connack(&connack, origin);
     }
 
-    fn kick(&mut self, conn: ConnId, order: kick::Order, now: Now, out: &mut impl Out) {
+    fn kick(&mut self, conn: ConnId, action: kick::KickAction, now: Now, output: &mut impl Output) {
         self.counts.kicks += 1;
-        if let (Some(session), Some(cause)) = (self.presence.get(conn).filter(|session| !session.kicked), order.cause) {
-            self.logouts.note(session, cause, now.unix_ms);
+        if let (Some(session), Some(cause)) = (self.presence.get(conn).filter(|session| !session.kicked), action.cause) {
+            self.logouts.record(session, cause, now.unix_ms);
         }
-        self.presence.kicked(conn);
-        out.kick(&item::Kick { conn, disconnect: order.disconnect, text: order.text, close_after_ms: order.close_after_ms });
+        self.presence.mark_kicked(conn);
+        output.send_kick(&item::Kick {
+            conn,
+            disconnect_reason: action.disconnect,
+            text: action.text,
+            close_after_ms: action.close_after_ms,
+        });
     }
 
     /// Kicks all connections of a uid that have one of these flags. Used by the api.
-    pub fn kick_flags(&mut self, uid: &str, flags: &[DeviceFlag], order: kick::Order, now: Now, out: &mut impl Out) {
-        let conns: SmallVec<[ConnId; 4]> = self.presence.of(uid).filter(|s| flags.contains(&s.flag)).map(|s| s.conn).collect();
+    pub fn kick_devices(&mut self, uid: &str, flags: &[DeviceFlag], action: kick::KickAction, now: Now, output: &mut impl Output) {
+        let conns: SmallVec<[ConnId; 4]> =
+            self.presence.user_sessions(uid).filter(|session| flags.contains(&session.flag)).map(|session| session.conn).collect();
         for conn in conns {
-            self.kick(conn, order, now, out);
+            self.kick(conn, action, now, output);
         }
     }
 
     /// Kicks one connection, if it belongs to this user. Used by the api.
-    pub fn kick_conn(&mut self, uid: &str, conn: ConnId, order: kick::Order, now: Now, out: &mut impl Out) {
+    pub fn kick_conn(&mut self, uid: &str, conn: ConnId, action: kick::KickAction, now: Now, output: &mut impl Output) {
         if self.presence.get(conn).is_some_and(|session| *session.uid == *uid) {
-            self.kick(conn, order, now, out);
+            self.kick(conn, action, now, output);
         }
     }
 }
 
-fn halves(bytes: &[u8; 32]) -> ([u8; 16], [u8; 16]) {
+fn split_key_iv(bytes: &[u8; 32]) -> ([u8; 16], [u8; 16]) {
     let (key, iv) = bytes.split_at(16);
     (key.try_into().unwrap_or_default(), iv.try_into().unwrap_or_default())
 }

@@ -5,7 +5,7 @@ use wk_types::{DeviceLevel, Reason};
 
 /// How a connection is ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Order {
+pub struct KickAction {
     /// Reason of the DISCONNECT that is sent first; `None`: no packet.
     pub disconnect: Option<Reason>,
     /// Text of the DISCONNECT.
@@ -21,44 +21,45 @@ pub const CLOSE_AFTER_MS: u32 = 2_000;
 /// Pause after `POST /user/token` before a kicked connection is closed. Unit: ms.
 pub const CLOSE_AFTER_TOKEN_MS: u32 = 10_000;
 /// Text of the DISCONNECT when another device logs in.
-pub const OTHER_DEVICE: &str = "login in other device";
+pub const OTHER_DEVICE_TEXT: &str = "login in other device";
 /// Text of the DISCONNECT when a token of level master is set.
-pub const NEW_TOKEN: &str = "账号在其他设备上登录";
+pub const NEW_TOKEN_TEXT: &str = "账号在其他设备上登录";
 
 /// Decides how a new login on `new_device` with `level` kicks an existing connection on `old_device`. Both have the same uid and device flag. `None`:
 /// the existing connection stays open.
-pub fn by_login(level: DeviceLevel, new_device: &str, old_device: &str) -> Option<Order> {
+pub fn by_login(level: DeviceLevel, new_device: &str, old_device: &str) -> Option<KickAction> {
     match (level == DeviceLevel::MASTER, new_device == old_device) {
-        (true, false) => Some(told(OTHER_DEVICE, LogoutCause::OtherDevice)),
-        (_, true) => Some(Order { disconnect: None, text: "", close_after_ms: CLOSE_AFTER_MS, cause: None }),
+        (true, false) => Some(with_disconnect(OTHER_DEVICE_TEXT, LogoutCause::OtherDevice)),
+        (_, true) => Some(KickAction { disconnect: None, text: "", close_after_ms: CLOSE_AFTER_MS, cause: None }),
         (false, false) => None,
     }
 }
 
 /// Kick that tells the client the reason.
-const fn told(text: &'static str, cause: LogoutCause) -> Order {
-    Order { disconnect: Some(Reason::CONNECT_KICK), text, close_after_ms: CLOSE_AFTER_MS, cause: Some(cause) }
+const fn with_disconnect(text: &'static str, cause: LogoutCause) -> KickAction {
+    KickAction { disconnect: Some(Reason::CONNECT_KICK), text, close_after_ms: CLOSE_AFTER_MS, cause: Some(cause) }
 }
 
 /// Kick of every connection of a device flag by `POST /user/token` with level master.
-pub const BY_TOKEN: Order = Order { close_after_ms: CLOSE_AFTER_TOKEN_MS, ..told(NEW_TOKEN, LogoutCause::NewToken) };
+pub const BY_TOKEN: KickAction =
+    KickAction { close_after_ms: CLOSE_AFTER_TOKEN_MS, ..with_disconnect(NEW_TOKEN_TEXT, LogoutCause::NewToken) };
 /// Kick of every connection of a device flag by `POST /user/device_quit`.
-pub const BY_QUIT: Order = told("", LogoutCause::NoToken);
+pub const BY_QUIT: KickAction = with_disconnect("", LogoutCause::NoToken);
 /// Kick of one connection by `POST /conn/kick`.
-pub const BY_OPERATOR: Order = told("server kick", LogoutCause::Kicked);
+pub const BY_OPERATOR: KickAction = with_disconnect("server kick", LogoutCause::Kicked);
 /// Kick of one connection by `POST /conn/remove`.
-pub const IN_SILENCE: Order = Order { disconnect: None, text: "", close_after_ms: 0, cause: Some(LogoutCause::Kicked) };
+pub const SILENT: KickAction = KickAction { disconnect: None, text: "", close_after_ms: 0, cause: Some(LogoutCause::Kicked) };
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn follows_the_table() {
+    fn login_kick_depends_on_level_and_device() {
         let other = by_login(DeviceLevel::MASTER, "new", "old");
         let cause = Some(LogoutCause::OtherDevice);
-        assert_eq!(other, Some(Order { disconnect: Some(Reason(12)), text: "login in other device", close_after_ms: 2000, cause }));
-        let silent = Some(Order { disconnect: None, text: "", close_after_ms: 2000, cause: None });
+        assert_eq!(other, Some(KickAction { disconnect: Some(Reason(12)), text: "login in other device", close_after_ms: 2000, cause }));
+        let silent = Some(KickAction { disconnect: None, text: "", close_after_ms: 2000, cause: None });
         assert_eq!(by_login(DeviceLevel::MASTER, "same", "same"), silent);
         assert_eq!(by_login(DeviceLevel::SLAVE, "same", "same"), silent);
         assert_eq!(by_login(DeviceLevel::SLAVE, "new", "old"), None);

@@ -2,12 +2,12 @@
 
 use wk_link::item::Connect;
 use wk_proto::worker::v1::Cause;
-use wk_token::{Keys as TokenKeys, Login, Refusal};
+use wk_token::{Login, Refusal, UserTokenKeys as TokenKeys};
 use wk_types::visitors::Visitors;
 use wk_types::{DeviceLevel, Reason};
 use wk_wire::crypto::{self, SessionKeys};
 
-use super::cache::{Device, Info};
+use super::cache::{Device, Restrictions};
 
 /// Rules of the configuration.
 #[derive(Debug, Clone, Default)]
@@ -28,77 +28,84 @@ pub struct Rules {
     pub messages_per_second: u32,
 }
 
-/// Proof that a login has to show.
+/// Credential that a login has to show.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Proof {
-    /// No proof.
+pub enum Credential {
     None,
     /// The manager token.
     ManagerToken,
     /// A signed token, or the one that is stored for the device class.
     Token,
     /// The stored token, if one was ever set for any device class. Otherwise nothing.
-    TokenOnceSet,
+    TokenIfSet,
 }
 
-/// Proof that this user has to show.
-pub fn proof(rules: &Rules, uid: &str) -> Proof {
+/// Credential that this user has to show.
+pub fn required_credential(rules: &Rules, uid: &str) -> Credential {
     if uid == &*rules.manager_uid && !rules.manager_token.is_empty() {
-        Proof::ManagerToken
+        Credential::ManagerToken
     } else if !rules.token_auth_on {
-        Proof::None
-    } else if rules.visitors.has(uid) {
-        Proof::TokenOnceSet
+        Credential::None
+    } else if rules.visitors.is_visitor(uid) {
+        Credential::TokenIfSet
     } else {
-        Proof::Token
+        Credential::Token
     }
 }
 
 /// Checks uid, token and ban (checks 1 to 4 of `docs/protocol/client.md` §8.3). Returns the device level.
-/// `device` is the stored row of (uid, flag), for [`Proof::Token`].
+/// `device` is the stored row of (uid, flag), for [`Credential::Token`].
 ///
 /// # Errors
 /// Reason 2 for a wrong uid or token, 19 for a banned user.
-pub fn admit(
+pub fn authenticate(
     rules: &Rules,
-    proof: Proof,
-    c: &Connect<'_>,
+    credential: Credential,
+    connect: &Connect<'_>,
     device: Option<&Device>,
-    info: Info,
+    restrictions: Restrictions,
     now_ms: i64,
 ) -> Result<DeviceLevel, Reason> {
-    wk_wire::ids::check_uid(c.uid)?;
-    if c.device_id.len() > wk_types::limits::ID_BYTES_MAX {
+    wk_wire::ids::check_uid(connect.uid)?;
+    if connect.device_id.len() > wk_types::limits::ID_BYTES_MAX {
         return Err(Reason::AUTH_FAIL);
     }
-    let level = match proof {
-        Proof::None => DeviceLevel::SLAVE,
-        Proof::ManagerToken if same(c.token, &rules.manager_token) => DeviceLevel::SLAVE,
-        Proof::Token => level(rules, c, device, now_ms).map_err(|_| Reason::AUTH_FAIL)?,
-        Proof::ManagerToken | Proof::TokenOnceSet => return Err(Reason::AUTH_FAIL),
+    let level = match credential {
+        Credential::None => DeviceLevel::SLAVE,
+        Credential::ManagerToken if constant_time_eq(connect.token, &rules.manager_token) => DeviceLevel::SLAVE,
+        Credential::Token => token_level(rules, connect, device, now_ms).map_err(|_| Reason::AUTH_FAIL)?,
+        Credential::ManagerToken | Credential::TokenIfSet => return Err(Reason::AUTH_FAIL),
     };
-    if info.ban { Err(Reason::BAN) } else { Ok(level) }
+    if restrictions.ban { Err(Reason::BAN) } else { Ok(level) }
 }
 
 /// Level that the token of a login gives, or why it is not a valid signed one. If a token is both stored and signed, the stored level wins. Time: ms
 /// since 1970.
-pub fn level(rules: &Rules, c: &Connect<'_>, device: Option<&Device>, now_ms: i64) -> Result<DeviceLevel, Refusal> {
-    let login = Login { uid: c.uid, flag: c.device_flag, quit_ms: device.map_or(0, |device| device.quit_ms), now_ms };
-    let stored = device.filter(|d| !c.token.is_empty() && same(c.token, &d.token)).map(|d| d.level);
-    stored.map_or_else(|| rules.token_keys.level(c.token, &login), Ok)
+pub fn token_level(rules: &Rules, connect: &Connect<'_>, device: Option<&Device>, now_ms: i64) -> Result<DeviceLevel, Refusal> {
+    let login = Login { uid: connect.uid, flag: connect.device_flag, signed_out_ms: device.map_or(0, |device| device.quit_ms), now_ms };
+    let stored_level =
+        device.filter(|device| !connect.token.is_empty() && constant_time_eq(connect.token, &device.token)).map(|device| device.level);
+    stored_level.map_or_else(|| rules.token_keys.verify_login(connect.token, &login), Ok)
 }
 
 /// Precise cause of a refusal, for operators. Clients only get the reason.
-pub fn cause(rules: &Rules, proof: Proof, c: &Connect<'_>, device: Option<&Device>, reason: Reason, now_ms: i64) -> Cause {
+pub fn refusal_cause(
+    rules: &Rules,
+    credential: Credential,
+    connect: &Connect<'_>,
+    device: Option<&Device>,
+    reason: Reason,
+    now_ms: i64,
+) -> Cause {
     if reason != Reason::AUTH_FAIL {
         return Cause::Unspecified;
     }
-    match (proof, device) {
-        (Proof::ManagerToken, _) if !same(c.token, &rules.manager_token) => Cause::ManagerToken,
-        (Proof::ManagerToken | Proof::None, _) => Cause::BadKey,
-        _ if c.token.is_empty() => Cause::NoToken,
-        _ if level(rules, c, device, now_ms).is_ok() => Cause::BadKey,
-        _ if rules.token_keys.may_have_signed(c.token) => Cause::SignedToken,
+    match (credential, device) {
+        (Credential::ManagerToken, _) if !constant_time_eq(connect.token, &rules.manager_token) => Cause::ManagerToken,
+        (Credential::ManagerToken | Credential::None, _) => Cause::BadKey,
+        _ if connect.token.is_empty() => Cause::NoToken,
+        _ if token_level(rules, connect, device, now_ms).is_ok() => Cause::BadKey,
+        _ if rules.token_keys.may_have_signed(connect.token) => Cause::SignedToken,
         (_, Some(device)) if !device.token.is_empty() => Cause::WrongToken,
         _ => Cause::TokenNotSet,
     }
@@ -106,8 +113,8 @@ pub fn cause(rules: &Rules, proof: Proof, c: &Connect<'_>, device: Option<&Devic
 
 /// Keys of a connection. All are empty if it is not encrypted.
 #[derive(Debug, Default)]
-pub struct Keys {
-    pub keys: Option<SessionKeys>,
+pub struct KeyExchange {
+    pub session_keys: Option<SessionKeys>,
     /// Public key of the server, for the CONNACK.
     pub server_key: String,
     /// Salt, for the CONNACK.
@@ -118,16 +125,16 @@ pub struct Keys {
 ///
 /// # Errors
 /// Reason 21 for an empty key, 2 for an unusable one, 15 if there are no random numbers.
-pub fn agree(rules: &Rules, c: &Connect<'_>) -> Result<Keys, Reason> {
-    if c.json || rules.disable_encryption {
-        return Ok(Keys::default());
+pub fn negotiate_keys(rules: &Rules, connect: &Connect<'_>) -> Result<KeyExchange, Reason> {
+    if connect.json || rules.disable_encryption {
+        return Ok(KeyExchange::default());
     }
-    let accepted = crypto::accept(c.client_key).map_err(crypto::KeyError::reason)?;
-    Ok(Keys { keys: Some(accepted.keys), server_key: accepted.server_key, salt: accepted.salt.as_str().to_owned() })
+    let accepted = crypto::accept(connect.client_key).map_err(crypto::KeyError::reason)?;
+    Ok(KeyExchange { session_keys: Some(accepted.keys), server_key: accepted.server_key, salt: accepted.salt.as_str().to_owned() })
 }
 
 /// Compares secrets in a time that depends only on their lengths.
-fn same(a: &str, b: &str) -> bool {
+fn constant_time_eq(a: &str, b: &str) -> bool {
     a.len() == b.len() && std::hint::black_box(a.bytes().zip(b.bytes()).fold(0, |diff, (x, y)| diff | (x ^ y))) == 0
 }
 
@@ -138,9 +145,9 @@ mod tests {
 
     const SECRET: &str = "0123456789abcdef0123456789abcdef";
     /// Signed with `SECRET`: `{"sub":"ann","flag":0,"level":1,"exp":4102444800,"iat":1000}`.
-    const SIGNED: &str = "eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9.eyJzdWIiOiJhbm4iLCJmbGFnIjowLCJsZXZlbCI6MSwiZXhwIjo0MTAyNDQ0ODAwLCJpYXQiOjEwMDB9.nUEb42oEBoZijd0pZirhZkELRYtMrILLp5z9YputwxM";
+    const SIGNED_TOKEN: &str = "eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9.eyJzdWIiOiJhbm4iLCJmbGFnIjowLCJsZXZlbCI6MSwiZXhwIjo0MTAyNDQ0ODAwLCJpYXQiOjEwMDB9.nUEb42oEBoZijd0pZirhZkELRYtMrILLp5z9YputwxM";
 
-    fn connect<'a>(uid: &'a str, token: &'a str) -> Connect<'a> {
+    fn connect_item<'a>(uid: &'a str, token: &'a str) -> Connect<'a> {
         Connect {
             conn: ConnId(1),
             accepted_ms: 0,
@@ -152,7 +159,7 @@ mod tests {
             uid,
             token,
             client_key: "",
-            peer: "",
+            peer_addr: "",
         }
     }
 
@@ -168,98 +175,113 @@ mod tests {
         }
     }
 
-    fn stored(token: &str) -> Device {
+    fn stored_device(token: &str) -> Device {
         Device { token: token.into(), level: DeviceLevel::MASTER, quit_ms: 0 }
     }
 
     #[test]
-    fn order_of_checks() {
+    fn token_is_checked_before_ban() {
         let rules = rules();
-        let free = Info::default();
-        let banned = Info { ban: true, ..Info::default() };
-        let row = stored("t");
-        let admit = |c: &Connect<'_>, device: Option<&Device>, info| admit(&rules, proof(&rules, c.uid), c, device, info, 0);
-        assert_eq!(admit(&connect("u", "t"), Some(&row), free), Ok(DeviceLevel::MASTER));
-        assert_eq!(admit(&connect("u", "x"), Some(&row), free), Err(Reason::AUTH_FAIL));
-        assert_eq!(admit(&connect("u", ""), Some(&stored("")), free), Err(Reason::AUTH_FAIL));
-        assert_eq!(admit(&connect("u", "t"), None, free), Err(Reason::AUTH_FAIL));
+        let unrestricted = Restrictions::default();
+        let banned = Restrictions { ban: true, ..Restrictions::default() };
+        let row = stored_device("t");
+        let check = |connect: &Connect<'_>, device: Option<&Device>, restrictions| {
+            authenticate(&rules, required_credential(&rules, connect.uid), connect, device, restrictions, 0)
+        };
+        assert_eq!(check(&connect_item("u", "t"), Some(&row), unrestricted), Ok(DeviceLevel::MASTER));
+        assert_eq!(check(&connect_item("u", "x"), Some(&row), unrestricted), Err(Reason::AUTH_FAIL));
+        assert_eq!(check(&connect_item("u", ""), Some(&stored_device("")), unrestricted), Err(Reason::AUTH_FAIL));
+        assert_eq!(check(&connect_item("u", "t"), None, unrestricted), Err(Reason::AUTH_FAIL));
         // The token is checked before the ban.
-        assert_eq!(admit(&connect("u", "x"), Some(&row), banned), Err(Reason::AUTH_FAIL));
-        assert_eq!(admit(&connect("u", "t"), Some(&row), banned), Err(Reason::BAN));
-        assert_eq!(admit(&connect("____manager", "x"), None, free), Err(Reason::AUTH_FAIL));
-        assert_eq!(admit(&connect("____manager", "secret"), None, free), Ok(DeviceLevel::SLAVE));
-        assert_eq!(admit(&connect("a@b", "t"), Some(&row), free), Err(Reason::AUTH_FAIL));
+        assert_eq!(check(&connect_item("u", "x"), Some(&row), banned), Err(Reason::AUTH_FAIL));
+        assert_eq!(check(&connect_item("u", "t"), Some(&row), banned), Err(Reason::BAN));
+        assert_eq!(check(&connect_item("____manager", "x"), None, unrestricted), Err(Reason::AUTH_FAIL));
+        assert_eq!(check(&connect_item("____manager", "secret"), None, unrestricted), Ok(DeviceLevel::SLAVE));
+        assert_eq!(check(&connect_item("a@b", "t"), Some(&row), unrestricted), Err(Reason::AUTH_FAIL));
     }
 
     #[test]
-    fn a_signed_token_needs_no_row_and_ends_with_device_quit() {
+    fn signed_token_needs_no_row_and_is_revoked_by_quit() {
         let (rules, expiry_ms) = (rules(), 4_102_444_800_000);
-        let try_at = |uid, device: Option<&Device>, now_ms| {
-            let c = connect(uid, SIGNED);
-            let verdict = admit(&rules, Proof::Token, &c, device, Info::default(), now_ms);
-            verdict.map_err(|reason| cause(&rules, Proof::Token, &c, device, reason, now_ms))
+        let login_at = |uid, device: Option<&Device>, now_ms| {
+            let connect = connect_item(uid, SIGNED_TOKEN);
+            let verdict = authenticate(&rules, Credential::Token, &connect, device, Restrictions::default(), now_ms);
+            verdict.map_err(|reason| refusal_cause(&rules, Credential::Token, &connect, device, reason, now_ms))
         };
-        let quit = |quit_ms| Device { quit_ms, ..stored("other") };
-        assert_eq!(try_at("ann", None, 0), Ok(DeviceLevel::MASTER));
-        assert_eq!(try_at("ann", Some(&quit(1_000_000)), 0), Ok(DeviceLevel::MASTER));
-        for refused in [try_at("ann", Some(&quit(1_000_001)), 0), try_at("ann", None, expiry_ms), try_at("ben", None, 0)] {
+        let quit = |quit_ms| Device { quit_ms, ..stored_device("other") };
+        assert_eq!(login_at("ann", None, 0), Ok(DeviceLevel::MASTER));
+        assert_eq!(login_at("ann", Some(&quit(1_000_000)), 0), Ok(DeviceLevel::MASTER));
+        for refused in [login_at("ann", Some(&quit(1_000_001)), 0), login_at("ann", None, expiry_ms), login_at("ben", None, 0)] {
             assert_eq!(refused, Err(Cause::SignedToken));
         }
-        assert_eq!(admit(&rules, Proof::Token, &connect("ann", "other"), Some(&quit(1)), Info::default(), 0), Ok(DeviceLevel::MASTER));
-        // If a signed token is also stored, the stored level wins.
-        let both = Device { level: DeviceLevel::SLAVE, ..stored(SIGNED) };
-        assert_eq!(try_at("ann", Some(&both), 0), Ok(DeviceLevel::SLAVE));
-    }
-
-    #[test]
-    fn every_login_has_a_proof_but_those_of_visitors_without_a_token() {
-        let rules = rules();
-        assert_eq!([proof(&rules, "u"), proof(&rules, "____manager")], [Proof::Token, Proof::ManagerToken]);
-        assert_eq!(proof(&rules, "v1___vstr"), Proof::TokenOnceSet);
-        let unset = Rules { manager_token: "".into(), ..rules.clone() };
-        assert_eq!(proof(&unset, "____manager"), Proof::Token, "a name is no proof");
-        let off = Rules { token_auth_on: false, ..rules };
         assert_eq!(
-            [proof(&off, "u"), proof(&off, "v1___vstr"), proof(&off, "____manager")],
-            [Proof::None, Proof::None, Proof::ManagerToken]
+            authenticate(&rules, Credential::Token, &connect_item("ann", "other"), Some(&quit(1)), Restrictions::default(), 0),
+            Ok(DeviceLevel::MASTER)
         );
-        let (visitor, banned) = (connect("v1___vstr", ""), Info { ban: true, ..Info::default() });
-        assert_eq!(admit(&off, Proof::None, &visitor, None, Info::default(), 0), Ok(DeviceLevel::SLAVE));
-        assert_eq!(admit(&off, Proof::None, &visitor, None, banned, 0), Err(Reason::BAN));
+        // If a signed token is also stored, the stored level wins.
+        let both = Device { level: DeviceLevel::SLAVE, ..stored_device(SIGNED_TOKEN) };
+        assert_eq!(login_at("ann", Some(&both), 0), Ok(DeviceLevel::SLAVE));
     }
 
     #[test]
-    fn operators_learn_what_was_wrong() {
+    fn required_credential_depends_on_uid_and_config() {
         let rules = rules();
-        let cause = |uid, token, device: Option<&str>| {
-            let device = device.map(stored);
-            cause(&rules, proof(&rules, uid), &connect(uid, token), device.as_ref(), Reason::AUTH_FAIL, 0)
+        assert_eq!(
+            [required_credential(&rules, "u"), required_credential(&rules, "____manager")],
+            [Credential::Token, Credential::ManagerToken]
+        );
+        assert_eq!(required_credential(&rules, "v1___vstr"), Credential::TokenIfSet);
+        let unset = Rules { manager_token: "".into(), ..rules.clone() };
+        assert_eq!(required_credential(&unset, "____manager"), Credential::Token, "a name is no proof");
+        let disabled = Rules { token_auth_on: false, ..rules };
+        assert_eq!(
+            [
+                required_credential(&disabled, "u"),
+                required_credential(&disabled, "v1___vstr"),
+                required_credential(&disabled, "____manager")
+            ],
+            [Credential::None, Credential::None, Credential::ManagerToken]
+        );
+        let (visitor, banned) = (connect_item("v1___vstr", ""), Restrictions { ban: true, ..Restrictions::default() });
+        assert_eq!(authenticate(&disabled, Credential::None, &visitor, None, Restrictions::default(), 0), Ok(DeviceLevel::SLAVE));
+        assert_eq!(authenticate(&disabled, Credential::None, &visitor, None, banned, 0), Err(Reason::BAN));
+    }
+
+    #[test]
+    fn refusal_cause_is_specific() {
+        let rules = rules();
+        let cause_for = |uid, token, device: Option<&str>| {
+            let device = device.map(stored_device);
+            refusal_cause(&rules, required_credential(&rules, uid), &connect_item(uid, token), device.as_ref(), Reason::AUTH_FAIL, 0)
         };
-        assert_eq!(cause("u", "", Some("t")), Cause::NoToken);
-        assert_eq!(cause("u", "x", Some("t")), Cause::WrongToken);
-        assert_eq!((cause("u", "x", None), cause("u", "x", Some(""))), (Cause::TokenNotSet, Cause::TokenNotSet));
-        assert_eq!((cause("u", "t", Some("t")), cause("____manager", "secret", None)), (Cause::BadKey, Cause::BadKey));
-        assert_eq!(cause("____manager", "x", None), Cause::ManagerToken);
-        assert_eq!(super::cause(&rules, Proof::None, &connect("v1___vstr", ""), None, Reason::AUTH_FAIL, 0), Cause::BadKey);
-        assert_eq!(super::cause(&rules, Proof::Token, &connect("u", "t"), None, Reason::BAN, 0), Cause::Unspecified);
+        assert_eq!(cause_for("u", "", Some("t")), Cause::NoToken);
+        assert_eq!(cause_for("u", "x", Some("t")), Cause::WrongToken);
+        assert_eq!((cause_for("u", "x", None), cause_for("u", "x", Some(""))), (Cause::TokenNotSet, Cause::TokenNotSet));
+        assert_eq!((cause_for("u", "t", Some("t")), cause_for("____manager", "secret", None)), (Cause::BadKey, Cause::BadKey));
+        assert_eq!(cause_for("____manager", "x", None), Cause::ManagerToken);
+        assert_eq!(
+            super::refusal_cause(&rules, Credential::None, &connect_item("v1___vstr", ""), None, Reason::AUTH_FAIL, 0),
+            Cause::BadKey
+        );
+        assert_eq!(super::refusal_cause(&rules, Credential::Token, &connect_item("u", "t"), None, Reason::BAN, 0), Cause::Unspecified);
     }
 
     #[test]
     fn keys_only_for_encrypted_connections() {
         let pair = crypto::KeyPair::generate().expect("random numbers");
         let public = pair.public_b64();
-        let mut c = connect("u", "");
-        assert_eq!(agree(&rules(), &c).map(|_| ()), Err(Reason::CLIENT_KEY_IS_EMPTY));
-        c.client_key = "AAAA";
-        assert_eq!(agree(&rules(), &c).map(|_| ()), Err(Reason::AUTH_FAIL));
-        c.client_key = &public;
-        let keys = agree(&rules(), &c).expect("a usable key");
-        let salt = crypto::Salt::parse(&keys.salt).expect("16 characters");
-        assert_eq!(keys.keys, Some(crypto::agree(&pair, &keys.server_key, salt).expect("a usable key")));
-        c.json = true;
-        assert!(agree(&rules(), &c).expect("no keys needed").keys.is_none());
-        c.json = false;
-        let off = Rules { disable_encryption: true, ..rules() };
-        assert!(agree(&off, &c).expect("no keys needed").keys.is_none());
+        let mut connect = connect_item("u", "");
+        assert_eq!(negotiate_keys(&rules(), &connect).map(|_| ()), Err(Reason::CLIENT_KEY_IS_EMPTY));
+        connect.client_key = "AAAA";
+        assert_eq!(negotiate_keys(&rules(), &connect).map(|_| ()), Err(Reason::AUTH_FAIL));
+        connect.client_key = &public;
+        let exchange = negotiate_keys(&rules(), &connect).expect("a usable key");
+        let salt = crypto::Salt::parse(&exchange.salt).expect("16 characters");
+        assert_eq!(exchange.session_keys, Some(crypto::agree(&pair, &exchange.server_key, salt).expect("a usable key")));
+        connect.json = true;
+        assert!(negotiate_keys(&rules(), &connect).expect("no keys needed").session_keys.is_none());
+        connect.json = false;
+        let disabled = Rules { disable_encryption: true, ..rules() };
+        assert!(negotiate_keys(&disabled, &connect).expect("no keys needed").session_keys.is_none());
     }
 }

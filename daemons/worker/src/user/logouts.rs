@@ -9,11 +9,11 @@ use crate::limits::LOGOUTS_MAX;
 
 /// Latest ended sessions. Above [`LOGOUTS_MAX`], the oldest one is dropped.
 #[derive(Debug, Default)]
-pub struct Logouts(VecDeque<Logout>);
+pub struct LogoutLog(VecDeque<Logout>);
 
-impl Logouts {
-    /// Notes a session that is being ended.
-    pub fn note(&mut self, session: &Session, cause: LogoutCause, now_ms: i64) {
+impl LogoutLog {
+    /// Records a session that is being ended.
+    pub fn record(&mut self, session: &Session, cause: LogoutCause, now_ms: i64) {
         if self.0.len() >= LOGOUTS_MAX {
             self.0.pop_front();
         }
@@ -22,7 +22,7 @@ impl Logouts {
 
     /// Latest entries of a user, newest first.
     #[must_use]
-    pub fn last(&self, uid: &str, limit: usize) -> Vec<Logout> {
-        self.0.iter().rev().filter(|one| one.uid == uid).take(limit).cloned().collect()
+    pub fn latest(&self, uid: &str, limit: usize) -> Vec<Logout> {
+        self.0.iter().rev().filter(|logout| logout.uid == uid).take(limit).cloned().collect()
     }
 }

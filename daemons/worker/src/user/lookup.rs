@@ -1,4 +1,4 @@
-//! Sends the queries of the user pool to the cluster, and handles the answers.
+//! Sends the queries of the user pool to the cluster, and handles the responses.
 
 use wk_link::Kind;
 use wk_link::item::{self, Body as _};
@@ -7,123 +7,124 @@ use wk_proto::worker::v1::Cause;
 use wk_types::Reason;
 use wk_types::limits::SEND_DEADLINE;
 
-use super::cache::{Want, query};
-use super::handle::{Item, Out, Queue, Users, Work};
+use super::cache::{RowKind, row_query};
+use super::handler::{DecodedItem, Output, UserQueue, UserWorker, WorkItem};
 use super::send;
 use crate::clock::millis;
-use crate::lookups::Stored;
+use crate::lookups::DedupState;
 use crate::origin::{Now, Origin};
 
-/// Query of a lookup, with the user that needs the answer.
+/// Query of a lookup, with the user that needs the response.
 #[derive(Debug)]
-pub struct Asked {
+pub struct QueryContext {
     uid: Box<str>,
-    what: What,
+    kind: QueryKind,
     version: u32,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum What {
-    Row(Want),
-    Stored(Origin),
+enum QueryKind {
+    Row(RowKind),
+    Dedup(Origin),
 }
 
-impl Users {
-    pub(super) fn ask(&mut self, uid: &str, want: Want) {
-        let asked = Asked { uid: uid.into(), what: What::Row(want), version: self.rows.version(uid) };
-        self.lookups.want(asked, query(uid, want));
+impl UserWorker {
+    pub(super) fn query_row(&mut self, uid: &str, row: RowKind) {
+        let context = QueryContext { uid: uid.into(), kind: QueryKind::Row(row), version: self.rows.version(uid) };
+        self.lookups.enqueue(context, row_query(uid, row));
     }
 
-    pub(super) fn ask_stored(&mut self, s: &item::Send<'_>, origin: Origin) {
-        let (channel_id, _) = send::channel(s);
+    pub(super) fn query_stored(&mut self, send: &item::Send<'_>, origin: Origin) {
+        let (channel_id, _) = send::channel_ids(send);
         let key = pb::StoredKey {
-            channel: Some(pb::ChannelRef { id: channel_id.into_owned(), r#type: u32::from(s.channel_type.0) }),
-            message_id: s.message_id,
-            from_uid: s.uid.to_owned(),
-            client_msg_no: s.client_msg_no.to_owned(),
+            channel: Some(pb::ChannelRef { id: channel_id.into_owned(), r#type: u32::from(send.channel_type.0) }),
+            message_id: send.message_id,
+            from_uid: send.uid.to_owned(),
+            client_msg_no: send.client_msg_no.to_owned(),
             payload: None,
         };
         let query = pb::Query { of: Some(pb::query::Of::Stored(key)) };
-        self.lookups.want(Asked { uid: s.uid.into(), what: What::Stored(origin), version: 0 }, query);
+        self.lookups.enqueue(QueryContext { uid: send.uid.into(), kind: QueryKind::Dedup(origin), version: 0 }, query);
     }
 
     /// Sends all collected queries in one request.
-    pub fn flush(&mut self, out: &mut impl Out) {
-        if let Some((load, queries)) = self.lookups.request(usize::MAX) {
-            out.lookup(load, queries);
+    pub fn flush(&mut self, output: &mut impl Output) {
+        if let Some((request_id, queries)) = self.lookups.next_request(usize::MAX) {
+            output.send_lookup(request_id, queries);
         }
     }
 
-    /// Handles the answers to a lookup; `None`: the whole lookup failed and will be retried.
-    pub fn loaded(&mut self, load: usize, answers: Option<Vec<pb::Answer>>, now: Now, out: &mut impl Out) {
-        let Some(answers) = self.lookups.answered(load, answers) else { return };
-        let mut uids: Vec<Box<str>> = Vec::with_capacity(answers.len());
-        for ((asked, query), answer) in answers {
-            if uids.last() != Some(&asked.uid) {
-                uids.push(asked.uid.clone());
+    /// Handles the responses to a lookup; `None`: the whole lookup failed and will be retried.
+    pub fn on_lookup_done(&mut self, request_id: usize, responses: Option<Vec<pb::Answer>>, now: Now, output: &mut impl Output) {
+        let Some(responses) = self.lookups.complete(request_id, responses) else { return };
+        let mut uids: Vec<Box<str>> = Vec::with_capacity(responses.len());
+        for ((context, query), response) in responses {
+            if uids.last() != Some(&context.uid) {
+                uids.push(context.uid.clone());
             }
-            self.answered(asked, query, &answer, now, out);
+            self.apply_response(context, query, &response, now, output);
         }
         for uid in uids {
             if let Some(queue) = self.queues.remove(&*uid) {
-                self.run(&uid, queue, now, out);
+                self.run_queue(&uid, queue, now, output);
             }
         }
     }
 
-    fn answered(&mut self, asked: Asked, query: pb::Query, answer: &pb::Answer, now: Now, out: &mut impl Out) {
-        if let Some(error) = &answer.error {
-            if error.code().retryable() {
-                self.lookups.failed(asked, query);
+    fn apply_response(&mut self, context: QueryContext, query: pb::Query, response: &pb::Answer, now: Now, output: &mut impl Output) {
+        if let Some(error) = &response.error {
+            if error.code().is_retryable() {
+                self.lookups.retry_later(context, query);
             } else {
-                self.fail(&asked, now, out);
+                self.fail_queue(&context, now, output);
             }
             return;
         }
-        match asked.what {
-            What::Row(want) => {
-                let learned = self.rows.learn(&asked.uid, want, answer.value.as_deref(), asked.version);
-                match learned {
-                    // `learn` returns false if the row changed during the query. It is then not cached, so the next run queries it again. The next
-                    // run queries it again.
-                    Ok(_) => self.no_longer_asked(&asked.uid, want),
-                    Err(_) => self.fail(&asked, now, out),
+        match context.kind {
+            QueryKind::Row(row) => {
+                let cached = self.rows.insert_if_current(&context.uid, row, response.value.as_deref(), context.version);
+                match cached {
+                    // `insert_if_current` returns false if the row changed during the query. It is then not cached, so the next run queries it again.
+                    Ok(_) => self.clear_pending_row(&context.uid, row),
+                    Err(_) => self.fail_queue(&context, now, output),
                 }
             }
-            What::Stored(origin) => {
+            QueryKind::Dedup(origin) => {
                 // Match by message id, not by payload, because a hook may have changed the payload. A duplicate with another id counts as not stored
                 // here; the append detects it later.
-                let ours = |of: &pb::query::Of| matches!(of, pb::query::Of::Stored(key) if key.message_id == answer.message_id);
-                let found = (answer.number != 0 && query.of.as_ref().is_some_and(ours)).then_some((answer.message_id, answer.number));
-                let stored = found.map_or(Stored::No, |(id, seq)| Stored::Yes(id, seq));
-                let queue = self.queues.get_mut(&*asked.uid);
-                if let Some(work) = queue.and_then(|q| q.works.iter_mut().find(|w| w.origin == origin)) {
-                    work.stored = stored;
+                let is_same_message =
+                    |of: &pb::query::Of| matches!(of, pb::query::Of::Stored(key) if key.message_id == response.message_id);
+                let found = (response.number != 0 && query.of.as_ref().is_some_and(is_same_message))
+                    .then_some((response.message_id, response.number));
+                let dedup = found.map_or(DedupState::NotStored, |(id, seq)| DedupState::Stored(id, seq));
+                let queue = self.queues.get_mut(&*context.uid);
+                if let Some(work) = queue.and_then(|queue| queue.items.iter_mut().find(|item| item.origin == origin)) {
+                    work.dedup = dedup;
                 }
             }
         }
     }
 
-    fn no_longer_asked(&mut self, uid: &str, want: Want) {
+    fn clear_pending_row(&mut self, uid: &str, row: RowKind) {
         if let Some(queue) = self.queues.get_mut(uid) {
-            queue.asked.retain(|w| *w != want);
+            queue.pending_rows.retain(|pending| *pending != row);
         }
     }
 
     /// Called when the rows of a uid cannot be read. Refuses the CONNECTs and SENDs that wait for them, with reason 15.
-    fn fail(&mut self, asked: &Asked, now: Now, out: &mut impl Out) {
-        let Some(queue) = self.queues.remove(&*asked.uid) else { return };
-        for work in queue.works {
-            match Item::read(work.kind, &work.body) {
-                Some(Item::Connect(c)) => {
-                    self.refused.note(&c, Reason::SYSTEM_ERROR, (Cause::Unspecified, String::new()), now.unix_ms);
-                    self.refuse_connect(work.origin, &c, Reason::SYSTEM_ERROR, now, out);
+    fn fail_queue(&mut self, context: &QueryContext, now: Now, output: &mut impl Output) {
+        let Some(queue) = self.queues.remove(&*context.uid) else { return };
+        for work in queue.items {
+            match DecodedItem::decode(work.kind, &work.body) {
+                Some(DecodedItem::Connect(connect)) => {
+                    self.refused_logins.record(&connect, Reason::SYSTEM_ERROR, (Cause::Unspecified, String::new()), now.unix_ms);
+                    self.refuse_connect(work.origin, &connect, Reason::SYSTEM_ERROR, now, output);
                 }
-                Some(Item::Send(s)) => {
-                    self.refuse_send(&work, &s, Reason::SYSTEM_ERROR, out);
+                Some(DecodedItem::Send(send)) => {
+                    self.refuse_send(&work, &send, Reason::SYSTEM_ERROR, output);
                 }
                 Some(closed) => {
-                    self.step(&work, &closed, now, out);
+                    self.try_handle(&work, &closed, now, output);
                 }
                 None => {}
             }
@@ -131,28 +132,29 @@ impl Users {
     }
 
     /// Runs with each tick: retries failed lookups, and refuses SENDs whose deadline has passed while they waited for rows.
-    pub fn tick(&mut self, now: Now, out: &mut impl Out) {
-        self.floods.forget(now.mono_ms);
-        self.lookups.ask_again(|asked| asked.version = self.rows.version(&asked.uid));
-        let late: Vec<Box<str>> = self.queues.iter().filter(|(_, q)| is_late(q, now)).map(|(uid, _)| uid.clone()).collect();
-        for uid in late {
+    pub fn tick(&mut self, now: Now, output: &mut impl Output) {
+        self.rate_limiter.remove_idle(now.mono_ms);
+        self.lookups.requeue_failed(|context| context.version = self.rows.version(&context.uid));
+        let expired: Vec<Box<str>> =
+            self.queues.iter().filter(|(_, queue)| has_expired_send(queue, now)).map(|(uid, _)| uid.clone()).collect();
+        for uid in expired {
             let Some(mut queue) = self.queues.remove(&*uid) else { continue };
-            while is_late(&queue, now) {
-                let Some(work) = queue.works.pop_front() else { break };
-                if let Ok(s) = item::Send::decode(&work.body) {
-                    self.refuse_send(&work, &s, Reason::SYSTEM_ERROR, out);
+            while has_expired_send(&queue, now) {
+                let Some(work) = queue.items.pop_front() else { break };
+                if let Ok(send) = item::Send::decode(&work.body) {
+                    self.refuse_send(&work, &send, Reason::SYSTEM_ERROR, output);
                 }
             }
-            self.run(&uid, queue, now, out);
+            self.run_queue(&uid, queue, now, output);
         }
     }
 }
 
-fn is_late(queue: &Queue, now: Now) -> bool {
-    queue.works.front().is_some_and(|w| send_is_late(w, now))
+fn has_expired_send(user_queue: &UserQueue, now: Now) -> bool {
+    user_queue.items.front().is_some_and(|work| is_expired_send(work, now))
 }
 
-fn send_is_late(work: &Work, now: Now) -> bool {
-    work.kind == Kind::Send
-        && item::Send::decode(&work.body).is_ok_and(|s| now.mono_ms >= s.accepted_ms.saturating_add(millis(SEND_DEADLINE)))
+fn is_expired_send(work_item: &WorkItem, now: Now) -> bool {
+    work_item.kind == Kind::Send
+        && item::Send::decode(&work_item.body).is_ok_and(|send| now.mono_ms >= send.accepted_ms.saturating_add(millis(SEND_DEADLINE)))
 }

@@ -3,8 +3,8 @@
 #![expect(clippy::unwrap_used, reason = "a test ends where something it needs is missing")]
 
 mod chat;
-mod cluster;
-mod complete;
-mod deaths;
-mod gateway;
+mod fake_cluster;
+mod fake_gateway;
 mod node;
+mod restarts;
+mod stream_end;

@@ -18,13 +18,13 @@ const SIZES_IN_FLIGHT: usize = 1000;
 
 /// Minimum number of messages of a run that only creates channels. wk-load compares sent with received messages, so those in flight at the
 /// end must be a small part of all.
-const MAKING_MIN: u64 = 20_000;
+const SETUP_MESSAGES_MIN: u64 = 20_000;
 
 /// Arguments of one run of wk-load.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Load {
+pub(super) struct Workload {
     /// Subcommand of wk-load.
-    pub(super) what: &'static str,
+    pub(super) subcommand: &'static str,
     pub(super) connections: usize,
     /// Connections that send. 0: all.
     pub(super) senders: usize,
@@ -32,48 +32,53 @@ pub(super) struct Load {
     pub(super) in_flight: usize,
     /// Number of neighbours on each side to which a sender writes in turn. 0: only its partner.
     pub(super) peers: usize,
-    pub(super) payload: usize,
+    pub(super) payload_bytes: usize,
     /// Pause of a sender after each SENDACK. Unit: ms.
-    pub(super) pause: u64,
+    pub(super) pause_ms: u64,
     /// Number of messages after which the run ends. 0: it ends after a time.
     pub(super) messages: u64,
 }
 
-impl Load {
+impl Workload {
     /// 1,000 connections that write to each other in pairs, with one message in flight each.
     pub(super) const SEND: Self =
-        Self { what: "send", connections: 1000, senders: 0, in_flight: 1, peers: 0, payload: 128, pause: 0, messages: 0 };
+        Self { subcommand: "send", connections: 1000, senders: 0, in_flight: 1, peers: 0, payload_bytes: 128, pause_ms: 0, messages: 0 };
     /// One pair of users with one message in flight.
-    pub(super) const LONE: Self = Self { connections: 2, senders: 1, ..Self::SEND };
+    pub(super) const SINGLE: Self = Self { connections: 2, senders: 1, ..Self::SEND };
     /// One sender in a group of 1,000 members.
-    pub(super) const FANOUT: Self = Self { what: "fanout", ..Self::SEND };
+    pub(super) const FANOUT: Self = Self { subcommand: "fanout", ..Self::SEND };
     /// PING and PONG on 1,000 connections.
-    pub(super) const ECHO: Self = Self { what: "echo", ..Self::SEND };
+    pub(super) const ECHO: Self = Self { subcommand: "echo", ..Self::SEND };
 
     /// 1,000,000 messages in 10,000 channels.
     pub(super) const FILL: Self =
         Self { in_flight: 4, peers: START_CHANNELS / Self::SEND.connections, messages: START_MESSAGES, ..Self::SEND };
 
     /// Load for `channels` person channels: at most 1,000 senders, with 1,000 messages in flight in total.
-    fn of_channels(channels: usize) -> Self {
-        let all = Self::SEND.connections;
-        let senders = (2 * channels).min(all);
-        Self { senders, in_flight: SIZES_IN_FLIGHT / senders, peers: if channels < all { 0 } else { channels / all }, ..Self::SEND }
+    fn for_channels(channels: usize) -> Self {
+        let connections = Self::SEND.connections;
+        let senders = (2 * channels).min(connections);
+        Self {
+            senders,
+            in_flight: SIZES_IN_FLIGHT / senders,
+            peers: if channels < connections { 0 } else { channels / connections },
+            ..Self::SEND
+        }
     }
 }
 
 impl Bench {
     /// Runs one benchmark with messages on its own node.
-    pub(super) fn messages(&self, name: &str, load: &Load) -> anyhow::Result<()> {
-        self.on_node(name, &self.config, |node| {
-            self.series(name, |n| {
+    pub(super) fn messages(&self, name: &str, workload: &Workload) -> anyhow::Result<()> {
+        self.with_node(name, &self.config, |node| {
+            self.run_series(name, |n| {
                 let prefix = format!("b{n}x");
-                if load.what == "fanout" {
-                    node.make_group(&prefix, load.connections)?;
+                if workload.subcommand == "fanout" {
+                    node.create_group(&prefix, workload.connections)?;
                 }
-                let bar = spinner(&format!("{name} run {} of {}", n + 1, self.runs));
-                let report = self.load(node, load, &prefix);
-                bar.finish_and_clear();
+                let progress = spinner(&format!("{name} run {} of {}", n + 1, self.runs));
+                let report = self.run_load(node, workload, &prefix);
+                progress.finish_and_clear();
                 report
             })
         })
@@ -81,8 +86,8 @@ impl Bench {
 
     /// Latency of a single message, and with 64 messages in flight.
     pub(super) fn latency(&self) -> anyhow::Result<()> {
-        self.messages("latency-1", &Load::LONE)?;
-        self.messages("latency-64", &Load { connections: 64, ..Load::SEND })
+        self.messages("latency-1", &Workload::SINGLE)?;
+        self.messages("latency-64", &Workload { connections: 64, ..Workload::SEND })
     }
 
     /// CPU time per message for different numbers of connections and channels.
@@ -90,49 +95,49 @@ impl Bench {
         for connections in [100, 1000, 9000] {
             // Keep the total number of messages in flight constant, but give each connection at least one.
             let in_flight = (SIZES_IN_FLIGHT / connections).max(1);
-            let load = Load { connections, in_flight, ..Load::SEND };
-            self.messages(&format!("sizes-connections-{connections}"), &load)?;
+            let workload = Workload { connections, in_flight, ..Workload::SEND };
+            self.messages(&format!("sizes-connections-{connections}"), &workload)?;
         }
-        [100, 10_000, 100_000].into_iter().try_for_each(|channels| self.channels(channels))
+        [100, 10_000, 100_000].into_iter().try_for_each(|channels| self.with_channels(channels))
     }
 
     /// CPU time per message with this many channels. The channels are created before the measurement.
-    fn channels(&self, channels: usize) -> anyhow::Result<()> {
+    fn with_channels(&self, channels: usize) -> anyhow::Result<()> {
         let name = format!("sizes-channels-{channels}");
-        let load = Load::of_channels(channels);
-        self.on_node(&name, &self.config, |node| {
-            let bar = spinner(&format!("make {channels} channels"));
-            let made = self.load(node, &Load { messages: (2 * channels as u64).max(MAKING_MIN), ..load }, "made");
-            bar.finish_and_clear();
-            made?;
-            self.series(&name, |n| {
-                let bar = spinner(&format!("{name} run {} of {}", n + 1, self.runs));
-                let report = self.load(node, &load, "made");
-                bar.finish_and_clear();
+        let workload = Workload::for_channels(channels);
+        self.with_node(&name, &self.config, |node| {
+            let progress = spinner(&format!("make {channels} channels"));
+            let setup = self.run_load(node, &Workload { messages: (2 * channels as u64).max(SETUP_MESSAGES_MIN), ..workload }, "made");
+            progress.finish_and_clear();
+            setup?;
+            self.run_series(&name, |n| {
+                let progress = spinner(&format!("{name} run {} of {}", n + 1, self.runs));
+                let report = self.run_load(node, &workload, "made");
+                progress.finish_and_clear();
                 report
             })
         })
     }
 
     /// Runs wk-load once and returns its report.
-    pub(super) fn load(&self, node: &BenchNode, load: &Load, prefix: &str) -> anyhow::Result<Value> {
-        let mut command = Command::new(self.bin.join("wk-load"));
-        command.arg(load.what).args(["--addr", &node.address("tcp")?, "--prefix", prefix, "--group", prefix]);
+    pub(super) fn run_load(&self, node: &BenchNode, workload: &Workload, prefix: &str) -> anyhow::Result<Value> {
+        let mut command = Command::new(self.bin_dir.join("wk-load"));
+        command.arg(workload.subcommand).args(["--addr", &node.address("tcp")?, "--prefix", prefix, "--group", prefix]);
         let numbers = [
-            ("--connections", load.connections),
-            ("--senders", load.senders),
-            ("--in-flight", load.in_flight),
-            ("--peers", load.peers),
-            ("--payload", load.payload),
+            ("--connections", workload.connections),
+            ("--senders", workload.senders),
+            ("--in-flight", workload.in_flight),
+            ("--peers", workload.peers),
+            ("--payload", workload.payload_bytes),
         ];
-        for (flag, number) in numbers {
-            command.args([flag, &number.to_string()]);
+        for (flag, value) in numbers {
+            command.args([flag, &value.to_string()]);
         }
         command.args([
             "--pause",
-            &load.pause.to_string(),
+            &workload.pause_ms.to_string(),
             "--messages",
-            &load.messages.to_string(),
+            &workload.messages.to_string(),
             "--seconds",
             &self.seconds.to_string(),
         ]);
@@ -143,7 +148,7 @@ impl Bench {
         ensure!(output.status.success(), "wk-load ended with {}", output.status);
         let mut report: Value = serde_json::from_slice(&output.stdout).context("read the report of wk-load")?;
         if let Some(fields) = report.as_object_mut() {
-            fields.insert("payload".into(), json!(load.payload));
+            fields.insert("payload".into(), json!(workload.payload_bytes));
         }
         Ok(report)
     }
@@ -154,14 +159,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn channels_become_senders_and_peers() {
+    fn channel_count_determines_senders_and_peers() {
         let shape = |channels| {
-            let load = Load::of_channels(channels);
-            (load.senders, load.in_flight, load.peers)
+            let workload = Workload::for_channels(channels);
+            (workload.senders, workload.in_flight, workload.peers)
         };
         assert_eq!(shape(100), (200, 5, 0));
         assert_eq!(shape(10_000), (1000, 1, 10));
         assert_eq!(shape(100_000), (1000, 1, 100));
-        assert_eq!(Load::FILL.peers, 10);
+        assert_eq!(Workload::FILL.peers, 10);
     }
 }

@@ -9,20 +9,20 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use serde_json::{Value, json};
 
-use super::http::Http;
-use super::proc::Pids;
+use super::http::HttpClient;
+use super::procfs::Pids;
 use crate::steps::spinner;
 
 /// Longest wait for a node to become ready.
-const READY_WITHIN: Duration = Duration::from_secs(120);
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval at which to check whether a starting supervisor has exited.
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A running node. [`BenchNode::stop`] stops it. A drop does too, but reports no failure.
 #[derive(Debug)]
 pub(super) struct BenchNode {
-    bin: PathBuf,
-    runtime: PathBuf,
+    bin_dir: PathBuf,
+    runtime_dir: PathBuf,
     supervisor: Child,
     /// Time from the spawn of the supervisor to READY.
     pub(super) start: Duration,
@@ -31,59 +31,65 @@ pub(super) struct BenchNode {
 
 impl BenchNode {
     /// Starts a node with the data in `dir`, which may be empty. Returns when it is ready.
-    pub(super) fn start(bin: &Path, dir: &Path, extra: &str) -> anyhow::Result<Self> {
+    pub(super) fn start(bin_dir: &Path, dir: &Path, extra_config: &str) -> anyhow::Result<Self> {
         fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
         // Socket paths must be short, so the runtime folder is not below the target folder.
         let base = std::env::temp_dir().join(format!("wk-bench-{}", std::process::id()));
         fs::create_dir_all(&base).with_context(|| format!("create {}", base.display()))?;
         let file = dir.join("wukongim.yaml");
-        fs::write(&file, configuration(dir, extra)).with_context(|| format!("write {}", file.display()))?;
-        let told = base.join("notify");
-        fs::remove_file(&told).ok();
-        let ready = UnixDatagram::bind(&told).context("bind the readiness socket")?;
-        ready.set_read_timeout(Some(POLL))?;
+        fs::write(&file, render_config(dir, extra_config)).with_context(|| format!("write {}", file.display()))?;
+        let notify_path = base.join("notify");
+        fs::remove_file(&notify_path).ok();
+        let notify_socket = UnixDatagram::bind(&notify_path).context("bind the readiness socket")?;
+        notify_socket.set_read_timeout(Some(POLL_INTERVAL))?;
         let log = File::create(dir.join("supervisor.out"))?;
         // Always use the programs that were built for the benchmark, even if the caller has set another folder.
-        let mut command = Command::new(bin.join("wksupervisor"));
-        command.args(["run", "--config"]).arg(&file).arg("--runtime").arg(&base).env("NOTIFY_SOCKET", &told).env("WK_BIN_DIR", bin);
+        let mut command = Command::new(bin_dir.join("wksupervisor"));
+        command
+            .args(["run", "--config"])
+            .arg(&file)
+            .arg("--runtime")
+            .arg(&base)
+            .env("NOTIFY_SOCKET", &notify_path)
+            .env("WK_BIN_DIR", bin_dir);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        let began = Instant::now();
+        let start = Instant::now();
         let supervisor = command.spawn().context("start wksupervisor")?;
-        let runtime = base.join("1001");
-        let mut node = Self { bin: bin.to_owned(), runtime, supervisor, start: Duration::ZERO, status: Value::Null };
-        let bar = spinner("start a node");
-        let outcome = node.wait_ready(&ready, began).and_then(|()| node.ask());
-        bar.finish_and_clear();
+        let runtime_dir = base.join("1001");
+        let mut node = Self { bin_dir: bin_dir.to_owned(), runtime_dir, supervisor, start: Duration::ZERO, status: Value::Null };
+        let progress = spinner("start a node");
+        let outcome = node.wait_ready(&notify_socket, start).and_then(|()| node.fetch_status());
+        progress.finish_and_clear();
         match outcome {
             Ok(status) => node.status = status,
             Err(err) => {
-                let story = fs::read_to_string(dir.join("supervisor.out")).unwrap_or_default();
-                bail!("{err:#}\n{story}");
+                let log_text = fs::read_to_string(dir.join("supervisor.out")).unwrap_or_default();
+                bail!("{err:#}\n{log_text}");
             }
         }
         Ok(node)
     }
 
-    fn wait_ready(&mut self, ready: &UnixDatagram, began: Instant) -> anyhow::Result<()> {
+    fn wait_ready(&mut self, notify_socket: &UnixDatagram, start: Instant) -> anyhow::Result<()> {
         let mut text = [0; 1024];
-        while began.elapsed() < READY_WITHIN {
+        while start.elapsed() < READY_TIMEOUT {
             // An error is a timeout. Then check whether the supervisor is still running.
-            let told = ready.recv(&mut text).unwrap_or(0);
-            if text.get(..told).is_some_and(|t| t.split(|b| *b == b'\n').any(|line| line == b"READY=1")) {
-                self.start = began.elapsed();
+            let len = notify_socket.recv(&mut text).unwrap_or(0);
+            if text.get(..len).is_some_and(|message| message.split(|byte| *byte == b'\n').any(|line| line == b"READY=1")) {
+                self.start = start.elapsed();
                 return Ok(());
             }
             if let Some(status) = self.supervisor.try_wait()? {
                 bail!("wksupervisor ended with {status}");
             }
         }
-        bail!("the node is not ready after {} s", READY_WITHIN.as_secs())
+        bail!("the node is not ready after {} s", READY_TIMEOUT.as_secs())
     }
 
     /// `wkctl` with the option that chooses this node.
     pub(super) fn wkctl(&self) -> Command {
-        let mut command = Command::new(self.bin.join("wkctl"));
-        command.arg("--runtime").arg(&self.runtime);
+        let mut command = Command::new(self.bin_dir.join("wkctl"));
+        command.arg("--runtime").arg(&self.runtime_dir);
         command
     }
 
@@ -94,7 +100,7 @@ impl BenchNode {
         Ok(list.iter().filter(|plugin| plugin.get("state").and_then(Value::as_str) == Some("running")).count())
     }
 
-    fn ask(&self) -> anyhow::Result<Value> {
+    fn fetch_status(&self) -> anyhow::Result<Value> {
         let output = self.wkctl().args(["status", "-o", "json"]).output().context("run wkctl")?;
         serde_json::from_slice(&output.stdout).context("read the status")
     }
@@ -109,26 +115,26 @@ impl BenchNode {
     }
 
     /// Creates a group with the members `<prefix>0..` through `POST /channel`.
-    pub(super) fn make_group(&self, prefix: &str, members: usize) -> anyhow::Result<()> {
+    pub(super) fn create_group(&self, prefix: &str, members: usize) -> anyhow::Result<()> {
         let uids: Vec<String> = (0..members).map(|n| format!("{prefix}{n}")).collect();
         self.post("/channel", &json!({"channel_id": prefix, "channel_type": 2, "subscribers": uids})).map(drop)
     }
 
-    /// Sends a request that must be answered with 200. Returns the answer.
+    /// Sends a request that must be answered with 200. Returns the response body.
     pub(super) fn post(&self, path: &str, body: &Value) -> anyhow::Result<String> {
-        Http::connect(&self.address("api")?)?.post(path, body)
+        HttpClient::connect(&self.address("api")?)?.post(path, body)
     }
 
     /// Stops the node and waits for its end.
     pub(super) fn stop(mut self) -> anyhow::Result<()> {
-        let bar = spinner("stop the node");
-        let asked = self.wkctl().args(["stop", "--supervisor"]).stdout(Stdio::null()).status();
-        let clean = asked.is_ok_and(|s| s.success());
+        let progress = spinner("stop the node");
+        let stop_status = self.wkctl().args(["stop", "--supervisor"]).stdout(Stdio::null()).status();
+        let clean = stop_status.is_ok_and(|status| status.success());
         if !clean {
             self.supervisor.kill().ok();
         }
         self.supervisor.wait().context("wait for wksupervisor")?;
-        bar.finish_and_clear();
+        progress.finish_and_clear();
         ensure!(clean, "the node did not stop cleanly");
         Ok(())
     }
@@ -145,28 +151,28 @@ impl Drop for BenchNode {
     }
 }
 
-fn configuration(dir: &Path, extra: &str) -> String {
+fn render_config(dir: &Path, extra_config: &str) -> String {
     let data = dir.display();
     // A YAML key can occur only once, so an extra `cluster:` replaces the default one.
-    let cluster = if extra.contains("cluster:") { "" } else { "cluster: {addr: \"127.0.0.1:0\"}\n" };
+    let cluster = if extra_config.contains("cluster:") { "" } else { "cluster: {addr: \"127.0.0.1:0\"}\n" };
     format!(
         "mode: release\nrootDir: {data}\ndataDir: {data}/data\naddr: 127.0.0.1:0\nwsAddr: 127.0.0.1:0\nhttpAddr: 127.0.0.1:0\n\
-         manager: {{addr: \"127.0.0.1:0\"}}\n{cluster}{extra}\n"
+         manager: {{addr: \"127.0.0.1:0\"}}\n{cluster}{extra_config}\n"
     )
 }
 
 /// Address of one kind in the status, such as "tcp 127.0.0.1:5100".
 fn address(status: &Value, kind: &str) -> Option<String> {
     let all = status.get("addresses")?.as_array()?.iter().filter_map(Value::as_str);
-    all.filter_map(|a| a.split_once(' ')).find(|(k, _)| *k == kind).map(|(_, a)| a.trim().to_owned())
+    all.filter_map(|entry| entry.split_once(' ')).find(|(entry_kind, _)| *entry_kind == kind).map(|(_, entry)| entry.trim().to_owned())
 }
 
 /// Processes whose CPU time is measured, by instance.
 fn pids(status: &Value) -> Pids {
     let instances = status.get("instances").and_then(Value::as_array).cloned().unwrap_or_default();
-    let pid = |i: &Value| Some((i.get("name")?.as_str()?.to_owned(), i.get("pid")?.as_u64().filter(|p| *p != 0)?));
+    let pid = |instance: &Value| Some((instance.get("name")?.as_str()?.to_owned(), instance.get("pid")?.as_u64().filter(|id| *id != 0)?));
     let mut pids: Pids = instances.iter().filter_map(pid).collect();
-    pids.extend(status.get("supervisor_pid").and_then(Value::as_u64).map(|p| ("supervisor".to_owned(), p)));
+    pids.extend(status.get("supervisor_pid").and_then(Value::as_u64).map(|id| ("supervisor".to_owned(), id)));
     pids
 }
 
@@ -175,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_a_status() {
+    fn parses_addresses_and_pids_from_status() {
         let status = json!({"addresses": ["tcp 127.0.0.1:1", "api 127.0.0.1:2"], "supervisor_pid": 5,
             "instances": [{"name": "cluster@0", "pid": 7}, {"name": "api@0", "pid": 0}]});
         assert_eq!(address(&status, "api").as_deref(), Some("127.0.0.1:2"));
@@ -183,9 +189,9 @@ mod tests {
     }
 
     #[test]
-    fn an_extra_cluster_replaces_ours() {
+    fn extra_cluster_section_replaces_default() {
         let dir = Path::new("/d");
-        assert_eq!(configuration(dir, "").matches("cluster:").count(), 1);
-        assert_eq!(configuration(dir, "cluster: {slotGroupCount: 4}").matches("cluster:").count(), 1);
+        assert_eq!(render_config(dir, "").matches("cluster:").count(), 1);
+        assert_eq!(render_config(dir, "cluster: {slotGroupCount: 4}").matches("cluster:").count(), 1);
     }
 }

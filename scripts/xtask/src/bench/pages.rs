@@ -3,13 +3,13 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::e2e::sdks;
-use crate::steps::loud;
+use crate::e2e::prepare_sdks;
+use crate::steps::run_verbose;
 
-/// Runs the benchmark, which prints its own lines. `many`: number of users, and of channels, of the large node.
-pub(super) fn run(root: &Path, bin: &Path, many: u32) -> anyhow::Result<()> {
-    let sdk = sdks(root)?;
+/// Runs the benchmark, which prints its own lines. `count`: number of users, and of channels, of the large node.
+pub(super) fn run(root: &Path, bin_dir: &Path, count: u32) -> anyhow::Result<()> {
+    let sdk = prepare_sdks(root)?;
     let mut command = Command::new(Path::new(&sdk).join("node"));
-    command.arg(root.join("daemons/api/tests/pages/large.mjs")).env("WK_PAGES_MANY", many.to_string());
-    loud(command.env("WK_BIN_DIR", bin).env("WK_SDK_DIR", &sdk))
+    command.arg(root.join("daemons/api/tests/pages/large.mjs")).env("WK_PAGES_MANY", count.to_string());
+    run_verbose(command.env("WK_BIN_DIR", bin_dir).env("WK_SDK_DIR", &sdk))
 }

@@ -8,40 +8,40 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 
 use super::Bench;
-use super::messages::Load;
+use super::messages::Workload;
 use super::node::BenchNode;
 use super::report::Series;
-use super::start::wait;
-use crate::e2e::plugins;
+use super::startup::sleep;
+use crate::e2e::prepare_plugins;
 use crate::steps::spinner;
 use crate::workspace::root;
 
 /// Plugins of `daemons/shared/testkit/plugins`, built with the original's kit. Each run uses the first ones.
 const PLUGINS: [&str; 3] = ["filter", "archive", "pages"];
 /// Number of plugins in each run.
-const NUMBERS: [usize; 3] = [0, 1, 3];
+const PLUGIN_COUNTS: [usize; 3] = [0, 1, 3];
 /// Longest wait until the plugins accept calls.
-const RUNNING_WITHIN: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Bench {
     pub(super) fn plugins(&self) -> anyhow::Result<()> {
-        let programs = PathBuf::from(plugins(&root())?);
-        let mut series = NUMBERS.map(|number| (number, Series::new(&format!("plugins-{number}"))));
+        let programs = PathBuf::from(prepare_plugins(&root())?);
+        let mut series = PLUGIN_COUNTS.map(|count| (count, Series::new(&format!("plugins-{count}"))));
         for run in 0..self.runs {
-            for (number, series) in &mut series {
-                let bar = spinner(&format!("{number} plugins, turn {} of {}", run + 1, self.runs));
-                let names = PLUGINS.get(..*number).unwrap_or_default();
+            for (count, series) in &mut series {
+                let progress = spinner(&format!("{count} plugins, turn {} of {}", run + 1, self.runs));
+                let names = PLUGINS.get(..*count).unwrap_or_default();
                 let config = format!("{}\nplugin: {{warmup: 0s}}", self.config);
                 let start = |dir: &Path| {
                     install(&programs, dir, names)?;
-                    BenchNode::start(&self.bin, dir, &config)
+                    BenchNode::start(&self.bin_dir, dir, &config)
                 };
                 let measure = |node: &BenchNode| {
-                    running(node, names.len())?;
-                    self.load(node, &Load::SEND, "p")
+                    wait_running(node, names.len())?;
+                    self.run_load(node, &Workload::SEND, "p")
                 };
-                let report = self.on("plugins", measure, start);
-                bar.finish_and_clear();
+                let report = self.with_custom_node("plugins", measure, start);
+                progress.finish_and_clear();
                 series.add(report?)?;
             }
         }
@@ -60,11 +60,11 @@ fn install(programs: &Path, dir: &Path, names: &[&str]) -> anyhow::Result<()> {
 }
 
 /// Waits until this many plugins accept calls.
-fn running(node: &BenchNode, number: usize) -> anyhow::Result<()> {
-    let began = Instant::now();
-    while node.running_plugins()? < number {
-        ensure!(began.elapsed() < RUNNING_WITHIN, "not all plugins run");
-        wait(Duration::from_millis(100));
+fn wait_running(node: &BenchNode, count: usize) -> anyhow::Result<()> {
+    let started = Instant::now();
+    while node.running_plugins()? < count {
+        ensure!(started.elapsed() < START_TIMEOUT, "not all plugins run");
+        sleep(Duration::from_millis(100));
     }
     Ok(())
 }

@@ -23,7 +23,7 @@ impl Series {
 
     /// Prints the line of one run: the fields of `run`, with the names of the benchmark and the commit.
     pub(super) fn add(&mut self, run: Value) -> anyhow::Result<()> {
-        let line = self.line(run.as_object().cloned().unwrap_or_default());
+        let line = self.to_line(run.as_object().cloned().unwrap_or_default());
         writeln!(std::io::stdout(), "{line}")?;
         self.runs.push(line);
         Ok(())
@@ -33,20 +33,20 @@ impl Series {
     pub(super) fn finish(self) -> anyhow::Result<Value> {
         let first = self.runs.first().and_then(Value::as_object).context("no run")?;
         let mut medians: Map<String, Value> = first.iter().map(|(key, value)| (key.clone(), median_of(&self.runs, key, value))).collect();
-        let main = ["rate_per_s", "bytes_per_connection", "start_ms"].into_iter().find(|key| first.contains_key(*key));
-        if let Some(key) = main {
+        let primary_key = ["rate_per_s", "bytes_per_connection", "start_ms"].into_iter().find(|key| first.contains_key(*key));
+        if let Some(key) = primary_key {
             let values = self.runs.iter().filter_map(|run| run.get(key)?.as_f64());
             let (low, high) = values.fold((f64::MAX, 0.0_f64), |(low, high), value| (low.min(value), high.max(value)));
             medians.insert("spread".into(), json!([low, high]));
         }
         medians.insert("runs".into(), json!(self.runs.len()));
         medians.insert("machine".into(), json!(machine()));
-        let line = self.line(medians);
+        let line = self.to_line(medians);
         writeln!(std::io::stdout(), "{line}")?;
         Ok(line)
     }
 
-    fn line(&self, mut fields: Map<String, Value>) -> Value {
+    fn to_line(&self, mut fields: Map<String, Value>) -> Value {
         fields.insert("bench".into(), json!(self.name));
         fields.insert("commit".into(), json!(commit()));
         Value::Object(fields)
@@ -88,7 +88,7 @@ pub(super) fn as_f64(n: u64) -> f64 {
 pub(super) fn machine() -> String {
     let cores = std::thread::available_parallelism().map_or(0, usize::from);
     let info = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let model = info.lines().find_map(|l| l.strip_prefix("model name")?.split_once(": ").map(|(_, m)| m.to_owned()));
+    let model = info.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": ").map(|(_, name)| name.to_owned()));
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     format!("{cores} x {}, Linux {}", model.unwrap_or_default(), kernel.trim())
 }
@@ -96,7 +96,7 @@ pub(super) fn machine() -> String {
 /// Commit of the source tree.
 pub(super) fn commit() -> String {
     let output = Command::new("git").args(["describe", "--always", "--dirty"]).current_dir(root()).output();
-    output.map(|o| String::from_utf8_lossy(&o.stdout).trim().to_owned()).unwrap_or_default()
+    output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned()).unwrap_or_default()
 }
 
 #[cfg(test)]

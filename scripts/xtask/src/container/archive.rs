@@ -12,33 +12,34 @@ use serde_json::{Value, json};
 use crate::release::sha256;
 
 /// Files and folders of a layout.
-pub(super) const PARTS: [&str; 4] = ["blobs", "index.json", "manifest.json", "oci-layout"];
+pub(super) const LAYOUT_ENTRIES: [&str; 4] = ["blobs", "index.json", "manifest.json", "oci-layout"];
 /// Docker's types of the parts, and the OCI types that replace them.
-const TYPES: [(&str, &str); 3] = [
+const MEDIA_TYPES: [(&str, &str); 3] = [
     ("docker.distribution.manifest.v2+json", "oci.image.manifest.v1+json"),
     ("docker.container.image.v1+json", "oci.image.config.v1+json"),
     ("docker.image.rootfs.diff.tar.gzip", "oci.image.layer.v1.tar+gzip"),
 ];
 
 /// Creates the layout in the folder `to`, from an image that was pushed to `dir:from`. `name`: name with tag.
-pub(super) fn layout(from: &Path, to: &Path, name: &str) -> anyhow::Result<()> {
+pub(super) fn write_oci_layout(from: &Path, to: &Path, name: &str) -> anyhow::Result<()> {
     let blobs = to.join("blobs/sha256");
     fs::create_dir_all(&blobs)?;
-    let manifest = TYPES.iter().fold(fs::read_to_string(from.join("manifest.json"))?, |text, (docker, oci)| text.replace(docker, oci));
-    let parts: Value = serde_json::from_str(&manifest).context("the manifest of the image")?;
-    let place = |part: &Value| {
-        let digest = part.pointer("/digest").and_then(Value::as_str).and_then(|digest| digest.strip_prefix("sha256:"));
+    let manifest =
+        MEDIA_TYPES.iter().fold(fs::read_to_string(from.join("manifest.json"))?, |text, (docker, oci)| text.replace(docker, oci));
+    let parsed: Value = serde_json::from_str(&manifest).context("the manifest of the image")?;
+    let move_blob = |descriptor: &Value| {
+        let digest = descriptor.pointer("/digest").and_then(Value::as_str).and_then(|digest| digest.strip_prefix("sha256:"));
         let digest = digest.context("a part of the image has no digest")?;
         fs::rename(from.join(digest), blobs.join(digest))?;
         anyhow::Ok(format!("blobs/sha256/{digest}"))
     };
-    let config = place(parts.get("config").context("the image has no configuration")?)?;
-    let layers = parts.get("layers").and_then(Value::as_array).context("the image has no layers")?;
-    let layers: Vec<String> = layers.iter().map(place).collect::<Result<_, _>>()?;
-    let new = to.join("new");
-    fs::write(&new, &manifest)?;
-    let digest = sha256(&new)?;
-    fs::rename(new, blobs.join(&digest))?;
+    let config = move_blob(parsed.get("config").context("the image has no configuration")?)?;
+    let layers = parsed.get("layers").and_then(Value::as_array).context("the image has no layers")?;
+    let layers: Vec<String> = layers.iter().map(move_blob).collect::<Result<_, _>>()?;
+    let temp_path = to.join("new");
+    fs::write(&temp_path, &manifest)?;
+    let digest = sha256(&temp_path)?;
+    fs::rename(temp_path, blobs.join(&digest))?;
     let index = json!({ "schemaVersion": 2, "manifests": [{
         "mediaType": "application/vnd.oci.image.manifest.v1+json",
         "digest": format!("sha256:{digest}"),
@@ -59,16 +60,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_indexes_lead_to_the_same_parts() {
+    fn docker_and_oci_indexes_reference_same_blobs() {
         let dir = tempfile::tempdir().unwrap();
         let (from, to) = (dir.path().join("from"), dir.path().join("to"));
         fs::create_dir(&from).unwrap();
-        let part = |digest: &str| json!({ "mediaType": "application/vnd.docker.image.rootfs.diff.tar.gzip", "size": 1, "digest": format!("sha256:{digest}") });
+        let descriptor = |digest: &str| json!({ "mediaType": "application/vnd.docker.image.rootfs.diff.tar.gzip", "size": 1, "digest": format!("sha256:{digest}") });
         for digest in ["c", "l"] {
             fs::write(from.join(digest), digest).unwrap();
         }
-        fs::write(from.join("manifest.json"), json!({ "config": part("c"), "layers": [part("l")] }).to_string()).unwrap();
-        layout(&from, &to, "wukongim:1.2.3").unwrap();
+        fs::write(from.join("manifest.json"), json!({ "config": descriptor("c"), "layers": [descriptor("l")] }).to_string()).unwrap();
+        write_oci_layout(&from, &to, "wukongim:1.2.3").unwrap();
         let read = |path: &str| serde_json::from_str::<Value>(&fs::read_to_string(to.join(path)).unwrap()).unwrap();
         let docker = read("manifest.json");
         assert_eq!(docker, json!([{ "Config": "blobs/sha256/c", "RepoTags": ["wukongim:1.2.3"], "Layers": ["blobs/sha256/l"] }]));

@@ -9,19 +9,19 @@ use anyhow::{Context, bail};
 use serde_json::Value;
 
 use super::archive;
-use crate::debian::{self, BARE};
 use crate::release::tar;
-use crate::steps::quiet;
+use crate::rootfs::{self, MINIMAL};
+use crate::steps::run_quiet;
 use crate::{deb, third_party};
 
 /// Name of the base image in the Dockerfile. The minimal Debian tree is used for it.
-const BASE: &str = "docker.io/library/debian:bookworm-slim";
+const BASE_IMAGE: &str = "docker.io/library/debian:bookworm-slim";
 /// Removes what debootstrap has left in the tree: downloads, host name and name servers of this machine.
-const OWN: &str = "rm -rf var/cache/apt/* var/lib/apt/lists/* && : >etc/hostname && : >etc/resolv.conf";
+const CLEANUP_SCRIPT: &str = "rm -rf var/cache/apt/* var/lib/apt/lists/* && : >etc/hostname && : >etc/resolv.conf";
 /// Name of the image.
-const NAME: &str = "wukongim";
+const IMAGE_NAME: &str = "wukongim";
 /// Label with the version, which the Dockerfile does not know.
-const VERSION: &str = concat!("org.opencontainers.image.version=", env!("CARGO_PKG_VERSION"));
+const VERSION_LABEL: &str = concat!("org.opencontainers.image.version=", env!("CARGO_PKG_VERSION"));
 /// Programs in the image.
 const PROGRAMS: [&str; 7] = ["wksupervisor", "wkctl", "wk-cluster", "wk-gateway", "wk-api", "wk-worker", "wk-plugin-host"];
 
@@ -29,66 +29,66 @@ const PROGRAMS: [&str; 7] = ["wksupervisor", "wkctl", "wk-cluster", "wk-gateway"
 #[derive(Debug)]
 pub(crate) struct Image {
     store: PathBuf,
-    pub(super) root: PathBuf,
+    pub(super) rootfs: PathBuf,
     config: Value,
     /// Lock on the store. Another run waits for it.
     _lock: File,
 }
 
 impl Image {
-    /// Builds the image from the Dockerfile in `source` and the programs in `built`.
-    pub(crate) fn build(source: &Path, built: &Path) -> anyhow::Result<Self> {
-        let image = Self::none()?;
+    /// Builds the image from the Dockerfile in `source` and the programs in `bin_dir`.
+    pub(crate) fn build(source: &Path, bin_dir: &Path) -> anyhow::Result<Self> {
+        let image = Self::empty()?;
         let stage = image.store.join("stage");
         let programs = stage.join("out/bin");
         fs::create_dir_all(&programs)?;
         for program in PROGRAMS {
-            quiet(Command::new("strip").arg("-o").arg(programs.join(program)).arg(built.join(program)))?;
+            run_quiet(Command::new("strip").arg("-o").arg(programs.join(program)).arg(bin_dir.join(program)))?;
         }
         third_party::write(source, &stage.join("out/doc"))?;
         let base = image.buildah(["from", "scratch"])?;
-        image.buildah([OsStr::new("add"), base.as_ref(), debian::tree(BARE)?.as_ref(), "/".as_ref()])?;
-        let tree = image.buildah(["mount", &base])?;
-        quiet(Command::new("sh").args(["-c", OWN]).current_dir(tree))?;
+        image.buildah([OsStr::new("add"), base.as_ref(), rootfs::ensure_rootfs(MINIMAL)?.as_ref(), "/".as_ref()])?;
+        let mount_point = image.buildah(["mount", &base])?;
+        run_quiet(Command::new("sh").args(["-c", CLEANUP_SCRIPT]).current_dir(mount_point))?;
         image.buildah(["umount", &base])?;
-        image.buildah(["commit", "--rm", &base, BASE])?;
+        image.buildah(["commit", "--rm", &base, BASE_IMAGE])?;
         let context = format!("build={}", stage.display());
-        let how = [
+        let args = [
             "build",
             "--isolation=chroot",
             "--network=host",
             "--pull-never",
             "--format=docker",
             "--tag",
-            NAME,
+            IMAGE_NAME,
             "--label",
-            VERSION,
+            VERSION_LABEL,
             "--build-context",
             &context,
         ];
-        image.buildah(how.map(OsStr::new).into_iter().chain([source.as_os_str()]))?;
-        image.open(NAME)
+        image.buildah(args.map(OsStr::new).into_iter().chain([source.as_os_str()]))?;
+        image.open(IMAGE_NAME)
     }
 
     /// Loads an image from a file, as `docker load` does.
     pub(crate) fn load(file: &Path) -> anyhow::Result<Self> {
-        let image = Self::none()?;
-        let told = image.buildah(["pull".to_owned(), format!("docker-archive:{}", file.display())])?;
-        image.open(told.lines().next_back().unwrap_or_default())
+        let image = Self::empty()?;
+        let output = image.buildah(["pull".to_owned(), format!("docker-archive:{}", file.display())])?;
+        image.open(output.lines().next_back().unwrap_or_default())
     }
 
     /// Writes the image to a file, under a name with a tag.
     pub(crate) fn save(&self, file: &Path, name: &str) -> anyhow::Result<()> {
         let (parts, layout) = (self.store.join("parts"), self.store.join("layout"));
-        self.buildah(["push".to_owned(), NAME.to_owned(), format!("dir:{}", parts.display())])?;
-        archive::layout(&parts, &layout, name)?;
-        tar(&layout, &archive::PARTS, file)
+        self.buildah(["push".to_owned(), IMAGE_NAME.to_owned(), format!("dir:{}", parts.display())])?;
+        archive::write_oci_layout(&parts, &layout, name)?;
+        tar(&layout, &archive::LAYOUT_ENTRIES, file)
     }
 
     /// Creates an empty store.
-    fn none() -> anyhow::Result<Self> {
-        let lock = deb::alone("image")?;
-        let image = Self { store: deb::cache()?.join("image"), root: PathBuf::new(), config: Value::Null, _lock: lock };
+    fn empty() -> anyhow::Result<Self> {
+        let lock = deb::lock_cache("image")?;
+        let image = Self { store: deb::cache_dir()?.join("image"), rootfs: PathBuf::new(), config: Value::Null, _lock: lock };
         // Remove the leftovers of a killed run.
         image.remove();
         Ok(image)
@@ -96,22 +96,22 @@ impl Image {
 
     /// Reads the configuration of an image in the store, and mounts its root file system.
     fn open(mut self, name: &str) -> anyhow::Result<Self> {
-        let told = self.buildah(["inspect", "--type=image", name])?;
-        let mut told: Value = serde_json::from_str(&told).context("what buildah says about the image")?;
-        self.config = told.pointer_mut("/Docker/config").map(Value::take).context("the image has no configuration")?;
+        let output = self.buildah(["inspect", "--type=image", name])?;
+        let mut output: Value = serde_json::from_str(&output).context("what buildah says about the image")?;
+        self.config = output.pointer_mut("/Docker/config").map(Value::take).context("the image has no configuration")?;
         let container = self.buildah(["from", "--pull-never", name])?;
-        self.root = self.buildah(["mount", &container])?.into();
+        self.rootfs = self.buildah(["mount", &container])?.into();
         Ok(self)
     }
 
     /// Texts of a list in the configuration of the image.
-    pub(super) fn list(&self, pointer: &str) -> Vec<String> {
-        let words = self.config.pointer(pointer).and_then(Value::as_array).into_iter().flatten();
-        words.filter_map(Value::as_str).map(str::to_owned).collect()
+    pub(super) fn config_list(&self, pointer: &str) -> Vec<String> {
+        let values = self.config.pointer(pointer).and_then(Value::as_array).into_iter().flatten();
+        values.filter_map(Value::as_str).map(str::to_owned).collect()
     }
 
     /// A text in the configuration of the image. Empty if it is missing.
-    pub(super) fn text(&self, key: &str) -> &str {
+    pub(super) fn config_str(&self, key: &str) -> &str {
         self.config.get(key).and_then(Value::as_str).unwrap_or_default()
     }
 

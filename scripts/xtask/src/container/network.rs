@@ -5,14 +5,14 @@ use std::net::Ipv4Addr;
 use std::process::Command;
 use std::sync::Arc;
 
-use crate::steps::quiet;
+use crate::steps::run_quiet;
 
 /// A bridge. It is removed on drop.
 #[derive(Debug)]
 pub(crate) struct Bridge {
     name: String,
     /// Address of the /29 network.
-    net: u32,
+    subnet: u32,
 }
 
 /// Network namespace of one container. It is removed on drop.
@@ -28,33 +28,33 @@ pub(super) struct Network {
 impl Bridge {
     /// Creates the bridge. Its name and addresses depend on the pid of this process, so that parallel runs do not conflict.
     pub(crate) fn new() -> anyhow::Result<Arc<Self>> {
-        let process = std::process::id();
+        let pid = std::process::id();
         // Eight addresses from the first half of the block for device tests (RFC 2544): network, containers, this machine, broadcast.
-        let net = u32::from(Ipv4Addr::new(198, 18, 0, 0)) | (process % (1 << 13) * 8);
-        let bridge = Self { name: format!("wk{process}"), net };
-        let (name, here) = (&bridge.name, bridge.address(6));
+        let subnet = u32::from(Ipv4Addr::new(198, 18, 0, 0)) | (pid % (1 << 13) * 8);
+        let bridge = Self { name: format!("wk{pid}"), subnet };
+        let (name, host_address) = (&bridge.name, bridge.address(6));
         ip(&format!("link add {name} type bridge"))?;
-        ip(&format!("address add {here}/29 dev {name}"))?;
+        ip(&format!("address add {host_address}/29 dev {name}"))?;
         ip(&format!("link set {name} up"))?;
         Ok(Arc::new(bridge))
     }
 
     /// Address of container `number`, from 1 to 5.
     pub(crate) fn address(&self, number: u8) -> Ipv4Addr {
-        Ipv4Addr::from(self.net | u32::from(number))
+        Ipv4Addr::from(self.subnet | u32::from(number))
     }
 }
 
 impl Network {
     /// Connects container `number` to the bridge.
     pub(super) fn join(bridge: &Arc<Bridge>, number: u8) -> anyhow::Result<Self> {
-        let switch = &bridge.name;
+        let bridge_name = &bridge.name;
         let name = format!("{}n{number}", bridge.name);
         let address = bridge.address(number);
         let network = Self { name: name.clone(), address, _bridge: Arc::clone(bridge) };
         ip(&format!("netns add {name}"))?;
         ip(&format!("link add {name} type veth peer name eth0 netns {name}"))?;
-        ip(&format!("link set {name} master {switch} up"))?;
+        ip(&format!("link set {name} master {bridge_name} up"))?;
         ip(&format!("-n {name} address add {address}/29 dev eth0"))?;
         ip(&format!("-n {name} link set eth0 up"))?;
         ip(&format!("-n {name} link set lo up"))?;
@@ -81,6 +81,6 @@ impl Drop for Bridge {
     }
 }
 
-fn ip(line: &str) -> anyhow::Result<()> {
-    quiet(Command::new("ip").args(line.split(' ')))
+fn ip(args: &str) -> anyhow::Result<()> {
+    run_quiet(Command::new("ip").args(args.split(' ')))
 }

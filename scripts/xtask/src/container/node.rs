@@ -10,24 +10,23 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use serde_json::json;
 
+use super::docker_defaults;
 use super::image::Image;
-use super::limits;
 use super::network::{Bridge, Network};
 
 /// Folder for data and logs in the image.
 const VOLUME: &str = "/root/wukongim";
-/// Pause between two checks.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for a start or an orderly stop on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Options as for `docker run`.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct Setup {
+pub(crate) struct RunOptions {
     /// `-v FOLDER:/root/wukongim`
     pub(crate) volume: PathBuf,
     /// `-v FILE:/root/wukongim/wk.yaml:ro`
-    pub(crate) settings: Option<PathBuf>,
+    pub(crate) config_file: Option<PathBuf>,
     /// `-e`: `NAME=value`
     pub(crate) env: Vec<String>,
     /// `--user`
@@ -37,53 +36,53 @@ pub(crate) struct Setup {
     /// Whether to allow io_uring. Docker's default profile forbids it.
     pub(crate) io_uring: bool,
     /// `--network`, and the number of this container in it. `None`: it is alone.
-    pub(crate) among: Option<(Arc<Bridge>, u8)>,
+    pub(crate) network: Option<(Arc<Bridge>, u8)>,
     /// Names of other containers, as lines of `/etc/hosts`. Docker's name server would know them.
-    pub(crate) others: String,
+    pub(crate) extra_hosts: String,
 }
 
 /// A running container. It is ended on drop.
 #[derive(Debug)]
-pub(crate) struct Node {
+pub(crate) struct ContainerNode {
     name: String,
     bundle: PathBuf,
     network: Network,
     process: Child,
-    healthy: Vec<String>,
+    health_check: Vec<String>,
 }
 
-impl Node {
+impl ContainerNode {
     /// Starts a container and waits until its health check passes.
-    pub(crate) fn start(image: &Image, setup: &Setup) -> anyhow::Result<Self> {
-        let mut node = Self::spawn(image, setup)?;
-        node.healthy()?;
+    pub(crate) fn start(image: &Image, options: &RunOptions) -> anyhow::Result<Self> {
+        let mut node = Self::spawn(image, options)?;
+        node.health_check()?;
         Ok(node)
     }
 
     /// Starts a container without waiting for its health check.
-    pub(crate) fn spawn(image: &Image, setup: &Setup) -> anyhow::Result<Self> {
-        let (bridge, number) = match &setup.among {
+    pub(crate) fn spawn(image: &Image, options: &RunOptions) -> anyhow::Result<Self> {
+        let (bridge, number) = match &options.network {
             Some((bridge, number)) => (Arc::clone(bridge), *number),
             None => (Bridge::new()?, 1),
         };
         let network = Network::join(&bridge, number)?;
         let name = format!("wukongim-{}-{number}", std::process::id());
-        let bundle = setup.volume.with_extension("bundle");
+        let bundle = options.volume.with_extension("bundle");
         fs::create_dir_all(&bundle)?;
-        fs::create_dir_all(&setup.volume)?;
-        fs::write(bundle.join("config.json"), configuration(image, setup, &bundle, &network)?)?;
+        fs::create_dir_all(&options.volume)?;
+        fs::write(bundle.join("config.json"), runc_config(image, options, &bundle, &network)?)?;
         let log = File::options().create(true).append(true).open(bundle.join("log"))?;
         let mut run = runc(&bundle);
         run.args(["run", "--bundle"]).arg(&bundle).arg(&name).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let process = run.spawn().context("run runc (Debian package runc)")?;
         // The first word is CMD or CMD-SHELL, which says how to run the others.
-        let healthy = image.list("/Healthcheck/Test").split_off(1);
-        Ok(Self { name, bundle, network, process, healthy })
+        let health_check = image.config_list("/Healthcheck/Test").split_off(1);
+        Ok(Self { name, bundle, network, process, health_check })
     }
 
     /// Waits until its health check passes.
-    pub(crate) fn healthy(&mut self) -> anyhow::Result<()> {
-        self.until("its health check passes", |node| Ok(node.exec(&node.healthy)?.status.success()))
+    pub(crate) fn health_check(&mut self) -> anyhow::Result<()> {
+        self.wait_until("its health check passes", |node| Ok(node.exec(&node.health_check)?.status.success()))
     }
 
     /// Address of the container. The ports are those of the image.
@@ -98,37 +97,37 @@ impl Node {
 
     /// Runs a command in the container, like `docker exec`.
     pub(crate) fn exec(&self, command: &[impl AsRef<str>]) -> anyhow::Result<Output> {
-        let words = command.iter().map(AsRef::as_ref);
-        runc(&self.bundle).arg("exec").arg(&self.name).args(words).output().context("run runc")
+        let args = command.iter().map(AsRef::as_ref);
+        runc(&self.bundle).arg("exec").arg(&self.name).args(args).output().context("run runc")
     }
 
     /// Sends a signal like `docker kill -s`, then waits for the end of the container.
-    pub(crate) fn end(&mut self, signal: &str) -> anyhow::Result<ExitStatus> {
-        let sent = runc(&self.bundle).args(["kill", &self.name, signal]).output().context("run runc")?;
-        if !sent.status.success() {
-            bail!("the container has gone: {}", String::from_utf8_lossy(&sent.stderr));
+    pub(crate) fn kill_and_wait(&mut self, signal: &str) -> anyhow::Result<ExitStatus> {
+        let output = runc(&self.bundle).args(["kill", &self.name, signal]).output().context("run runc")?;
+        if !output.status.success() {
+            bail!("the container has gone: {}", String::from_utf8_lossy(&output.stderr));
         }
-        self.until("it ends", |node| Ok(node.process.try_wait()?.is_some()))?;
+        self.wait_until("it ends", |node| Ok(node.process.try_wait()?.is_some()))?;
         Ok(self.process.wait()?)
     }
 
     /// Waits until a condition is true.
-    pub(crate) fn until(&mut self, what: &str, mut so: impl FnMut(&mut Self) -> anyhow::Result<bool>) -> anyhow::Result<()> {
-        let began = Instant::now();
-        while !so(self)? {
-            if let Some(ended) = self.process.try_wait()? {
-                bail!("the container ended with {ended} before {what}\n{}", self.log());
+    pub(crate) fn wait_until(&mut self, what: &str, mut condition: impl FnMut(&mut Self) -> anyhow::Result<bool>) -> anyhow::Result<()> {
+        let start = Instant::now();
+        while !condition(self)? {
+            if let Some(status) = self.process.try_wait()? {
+                bail!("the container ended with {status} before {what}\n{}", self.log());
             }
-            if began.elapsed() > PATIENCE {
-                bail!("not within {} s: {what}\n{}", PATIENCE.as_secs(), self.log());
+            if start.elapsed() > TIMEOUT {
+                bail!("not within {} s: {what}\n{}", TIMEOUT.as_secs(), self.log());
             }
-            std::thread::park_timeout(LOOK);
+            std::thread::park_timeout(POLL_INTERVAL);
         }
         Ok(())
     }
 }
 
-impl Drop for Node {
+impl Drop for ContainerNode {
     fn drop(&mut self) {
         drop(runc(&self.bundle).args(["delete", "--force", &self.name]).output());
         drop(self.process.wait());
@@ -142,30 +141,30 @@ fn runc(bundle: &Path) -> Command {
 }
 
 /// Configuration of the container for runc.
-fn configuration(image: &Image, setup: &Setup, bundle: &Path, network: &Network) -> anyhow::Result<String> {
+fn runc_config(image: &Image, options: &RunOptions, bundle: &Path, network: &Network) -> anyhow::Result<String> {
     let bind = |from: &Path, to: &str, mode: &str| json!({ "destination": to, "type": "bind", "source": from, "options": ["rbind", "rprivate", mode] });
-    let mut mounts = limits::mounts();
-    mounts.push(bind(&setup.volume, VOLUME, "rw"));
-    mounts.extend(setup.settings.iter().map(|file| bind(file, &format!("{VOLUME}/wk.yaml"), "ro")));
-    let hosts = format!("127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost\n{}", setup.others);
+    let mut mounts = docker_defaults::mounts();
+    mounts.push(bind(&options.volume, VOLUME, "rw"));
+    mounts.extend(options.config_file.iter().map(|file| bind(file, &format!("{VOLUME}/wk.yaml"), "ro")));
+    let hosts = format!("127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost\n{}", options.extra_hosts);
     for (file, text) in [("hosts", hosts.as_str()), ("resolv.conf", ""), ("hostname", "wukongim\n")] {
         fs::write(bundle.join(file), text)?;
         mounts.push(bind(&bundle.join(file), &format!("/etc/{file}"), "rw"));
     }
-    let env: Vec<String> = image.list("/Env").into_iter().chain(setup.env.iter().cloned()).collect();
+    let env: Vec<String> = image.config_list("/Env").into_iter().chain(options.env.iter().cloned()).collect();
     let config = json!({
         "ociVersion": "1.0.2",
         "hostname": "wukongim",
-        "root": { "path": image.root, "readonly": setup.read_only },
+        "root": { "path": image.rootfs, "readonly": options.read_only },
         "process": {
-            "user": { "uid": setup.uid, "gid": setup.uid },
-            "args": image.list("/Entrypoint"),
+            "user": { "uid": options.uid, "gid": options.uid },
+            "args": image.config_list("/Entrypoint"),
             "env": env,
-            "cwd": image.text("WorkingDir"),
-            "capabilities": limits::capabilities(setup.uid),
+            "cwd": image.config_str("WorkingDir"),
+            "capabilities": docker_defaults::capabilities(options.uid),
         },
         "mounts": mounts,
-        "linux": limits::linux(&network.path(), setup.io_uring),
+        "linux": docker_defaults::linux_config(&network.path(), options.io_uring),
     });
     Ok(config.to_string())
 }

@@ -1,7 +1,7 @@
 use super::*;
 
 #[test]
-fn a_failed_test_says_what_it_expected_and_no_backtrace() {
+fn summary_keeps_assertion_and_drops_backtrace() {
     let output = "    Starting 3 tests across 1 binary
         FAIL [   0.010s] (1/3) a b
   stdout ───
@@ -40,7 +40,7 @@ fn a_failed_test_says_what_it_expected_and_no_backtrace() {
 error: test run failed
 ";
     assert_eq!(
-        of(output),
+        summarize(output),
         "        FAIL [   0.010s] (1/3) a b
     thread 'b' (12) panicked at src/a.rs:7:5:
     assertion `left == right` failed: in order
@@ -53,30 +53,34 @@ error: test run failed
 }
 
 #[test]
-fn what_a_node_has_printed_is_left_out() {
-    let story: String = (0..500).map(|n| format!("line {n}\n")).collect();
+fn long_output_is_abbreviated() {
+    let node_log: String = (0..500).map(|n| format!("line {n}\n")).collect();
     let passed = "  Summary [1s] 1 test run: 1 passed\n  Starting 1 test\n";
-    let short = of(&format!("{passed} FAIL [1s] kills\nError: repeat with: this\n{story}VIOLATION: not delivered\n PASS [1s] next\n"));
-    assert!(short.starts_with(" FAIL [1s] kills\nError: repeat with: this\nline 0\n"), "{short}");
-    assert!(short.ends_with("line 499\nVIOLATION: not delivered"), "{short}");
-    assert_eq!(short.lines().count(), FIRST + 1 + LAST, "{short}");
+    let summary =
+        summarize(&format!("{passed} FAIL [1s] kills\nError: repeat with: this\n{node_log}VIOLATION: not delivered\n PASS [1s] next\n"));
+    assert!(summary.starts_with(" FAIL [1s] kills\nError: repeat with: this\nline 0\n"), "{summary}");
+    assert!(summary.ends_with("line 499\nVIOLATION: not delivered"), "{summary}");
+    assert_eq!(summary.lines().count(), HEAD_LINES + 1 + TAIL_LINES, "{summary}");
 }
 
 #[test]
-fn checks_and_pages_are_told_as_well() {
+fn summarizes_check_and_page_failures() {
     let checks = "  ...   format\n  ok    format (1.0 s)\n  ...   layers\n  FAIL  layers (0.1 s)\na uses b\n  ...   metrics\n  ok    metrics (0.1 s)\nerror: 1 of 3 checks failed: layers\n";
-    assert_eq!(of(checks), "  FAIL  layers (0.1 s)\na uses b");
+    assert_eq!(summarize(checks), "  FAIL  layers (0.1 s)\na uses b");
     let pages = "✖ a page (5 ms)\n✔ another (1 ms)\n\n✖ failing tests:\n\ntest at pages/a.test.mjs:5:1\n✖ a page (5 ms)\n  AssertionError: this\n      at TestContext (a.mjs:1:1)\n";
-    assert_eq!(of(pages), "test at pages/a.test.mjs:5:1\n✖ a page (5 ms)\n  AssertionError: this");
+    assert_eq!(summarize(pages), "test at pages/a.test.mjs:5:1\n✖ a page (5 ms)\n  AssertionError: this");
 }
 
 #[test]
-fn without_a_failure_the_first_error_of_the_compiler_or_the_end_is_shown() {
-    assert_eq!(of("   Compiling a\nerror[E0308]: mismatched types\n --> a.rs:1:1\n"), "error[E0308]: mismatched types\n --> a.rs:1:1");
+fn falls_back_to_compiler_error_or_tail() {
+    assert_eq!(
+        summarize("   Compiling a\nerror[E0308]: mismatched types\n --> a.rs:1:1\n"),
+        "error[E0308]: mismatched types\n --> a.rs:1:1"
+    );
     let log: String = (0..99).map(|n| format!("line {n}\n")).collect();
-    let end = of(&format!("{log}error: it failed\n"));
+    let end = summarize(&format!("{log}error: it failed\n"));
     assert!(end.starts_with("line 86\n") && end.ends_with("line 98\nerror: it failed"), "{end}");
-    assert_eq!(of(""), "");
+    assert_eq!(summarize(""), "");
     let many = (0..30).map(|n| format!("  FAIL  {n}\n")).collect::<String>();
-    assert!(of(&many).ends_with("  FAIL  19\n\n... and 10 more"));
+    assert!(summarize(&many).ends_with("  FAIL  19\n\n... and 10 more"));
 }

@@ -1,6 +1,6 @@
 //! Checks which crates may depend on which.
 
-use crate::rules::verdict;
+use crate::rules::ensure_no_problems;
 use crate::workspace::Metadata;
 
 /// Layers in ascending order. A crate may only use crates of lower layers. [`may_use`] has further limits.
@@ -8,10 +8,10 @@ use crate::workspace::Metadata;
 enum Layer {
     Types,
     Contracts,
-    Basics,
-    Frame,
-    ClusterPart,
-    ApiPart,
+    Foundation,
+    Framework,
+    ClusterLib,
+    ApiLib,
     Program,
     Testkit,
     Tool,
@@ -24,24 +24,24 @@ const CRATES: &[(&str, Layer)] = &[
     ("wk-plugin", Layer::Types),
     ("wk-proto", Layer::Contracts),
     ("wk-wire", Layer::Contracts),
-    ("wk-backup", Layer::Basics),
-    ("wk-config", Layer::Basics),
-    ("wk-node", Layer::Basics),
-    ("wk-telemetry", Layer::Basics),
-    ("wk-tls", Layer::Basics),
-    ("wk-rpc", Layer::Basics),
-    ("wk-ctl", Layer::Frame),
-    ("wk-journal", Layer::Frame),
-    ("wk-lifecycle", Layer::Frame),
-    ("wk-link", Layer::Frame),
-    ("wk-token", Layer::Frame),
-    ("wk-store", Layer::ClusterPart),
-    ("wk-raft", Layer::ClusterPart),
-    ("base2histogram", Layer::ClusterPart),
-    ("wk-business", Layer::ApiPart),
-    ("wk-backends", Layer::ApiPart),
-    ("wk-import", Layer::ApiPart),
-    ("wk-manager", Layer::ApiPart),
+    ("wk-backup", Layer::Foundation),
+    ("wk-config", Layer::Foundation),
+    ("wk-node", Layer::Foundation),
+    ("wk-telemetry", Layer::Foundation),
+    ("wk-tls", Layer::Foundation),
+    ("wk-rpc", Layer::Foundation),
+    ("wk-ctl", Layer::Framework),
+    ("wk-journal", Layer::Framework),
+    ("wk-lifecycle", Layer::Framework),
+    ("wk-link", Layer::Framework),
+    ("wk-token", Layer::Framework),
+    ("wk-store", Layer::ClusterLib),
+    ("wk-raft", Layer::ClusterLib),
+    ("base2histogram", Layer::ClusterLib),
+    ("wk-business", Layer::ApiLib),
+    ("wk-backends", Layer::ApiLib),
+    ("wk-import", Layer::ApiLib),
+    ("wk-manager", Layer::ApiLib),
     ("wk-supervisor", Layer::Program),
     ("wk-cluster", Layer::Program),
     ("wk-gateway", Layer::Program),
@@ -55,7 +55,7 @@ const CRATES: &[(&str, Layer)] = &[
 ];
 
 /// External crates that only some crates may use.
-const USERS: &[(&str, &[&str])] = &[
+const RESTRICTED_CRATES: &[(&str, &[&str])] = &[
     ("openraft", &["wk-raft"]),
     ("rocksdb", &["wk-store"]),
     ("io-uring", &["wk-gateway"]),
@@ -65,51 +65,53 @@ const USERS: &[(&str, &[&str])] = &[
 pub(crate) fn check(metadata: &Metadata) -> anyhow::Result<()> {
     let mut problems = Vec::new();
     for package in metadata.members() {
-        let user = package.name.as_str();
-        if layer(user).is_none() {
-            problems.push(format!("{user} has no layer: add it to rules/layers.rs"));
+        let dependent = package.name.as_str();
+        if layer_of(dependent).is_none() {
+            problems.push(format!("{dependent} has no layer: add it to rules/layers.rs"));
         }
         for dependency in &package.dependencies {
             let dev = dependency.kind.as_deref() == Some("dev");
-            if let Some(problem) = judge(user, &dependency.name, dev) {
+            if let Some(problem) = check_dependency(dependent, &dependency.name, dev) {
                 problems.push(problem);
             }
         }
     }
-    verdict(problems)
+    ensure_no_problems(problems)
 }
 
-fn layer(name: &str) -> Option<Layer> {
-    CRATES.iter().find(|(n, _)| *n == name).map(|(_, l)| *l)
+fn layer_of(name: &str) -> Option<Layer> {
+    CRATES.iter().find(|(known, _)| *known == name).map(|(_, layer)| *layer)
 }
 
 /// Problem with a dependency, if there is one.
-fn judge(user: &str, used: &str, dev: bool) -> Option<String> {
-    let only = USERS.iter().find(|(name, _)| *name == used);
-    if let Some((_, users)) = only.filter(|(_, users)| !users.contains(&user)) {
-        let testkit = layer(user) == Some(Layer::Testkit);
-        return (!dev && !testkit).then(|| format!("{user} uses {used}: only {} may", users.join(", ")));
+fn check_dependency(dependent: &str, target: &str, dev: bool) -> Option<String> {
+    let restriction = RESTRICTED_CRATES.iter().find(|(name, _)| *name == target);
+    if let Some((_, allowed_crates)) = restriction.filter(|(_, allowed_crates)| !allowed_crates.contains(&dependent)) {
+        let testkit = layer_of(dependent) == Some(Layer::Testkit);
+        return (!dev && !testkit).then(|| format!("{dependent} uses {target}: only {} may", allowed_crates.join(", ")));
     }
-    let (from, to) = (layer(user)?, layer(used)?);
-    let allowed = may_use(user, from, used, to) || (dev && (to <= Layer::Frame || to == Layer::Testkit || user == used));
-    (!allowed).then(|| format!("{user} ({from:?}) uses {used} ({to:?})"))
+    let (from, to) = (layer_of(dependent)?, layer_of(target)?);
+    let allowed = may_use(dependent, from, target, to) || (dev && (to <= Layer::Framework || to == Layer::Testkit || dependent == target));
+    (!allowed).then(|| format!("{dependent} ({from:?}) uses {target} ({to:?})"))
 }
 
-fn may_use(user: &str, from: Layer, used: &str, to: Layer) -> bool {
+fn may_use(dependent: &str, from: Layer, target: &str, to: Layer) -> bool {
     match from {
         Layer::Types | Layer::Xtask => false,
-        Layer::Contracts | Layer::Basics => to < from,
+        Layer::Contracts | Layer::Foundation => to < from,
         // The journal stores items of links.
-        Layer::Frame => to < from || (user == "wk-journal" && used == "wk-link"),
+        Layer::Framework => to < from || (dependent == "wk-journal" && target == "wk-link"),
         // Raft uses the store. Both belong to the cluster daemon.
-        Layer::ClusterPart => to < from || (user == "wk-raft" && used == "wk-store"),
+        Layer::ClusterLib => to < from || (dependent == "wk-raft" && target == "wk-store"),
         // Pages and import use the backends. All use the business logic.
-        Layer::ApiPart => {
-            let is_below = used == "wk-business" || (used == "wk-backends" && user != "wk-business");
-            to <= Layer::Frame || (is_below && user != used)
+        Layer::ApiLib => {
+            let is_below = target == "wk-business" || (target == "wk-backends" && dependent != "wk-business");
+            to <= Layer::Framework || (is_below && dependent != target)
         }
-        Layer::Program => to <= Layer::Frame || matches!((user, to), ("wk-cluster", Layer::ClusterPart) | ("wk-api", Layer::ApiPart)),
-        Layer::Testkit | Layer::Tool => to <= Layer::Frame,
+        Layer::Program => {
+            to <= Layer::Framework || matches!((dependent, to), ("wk-cluster", Layer::ClusterLib) | ("wk-api", Layer::ApiLib))
+        }
+        Layer::Testkit | Layer::Tool => to <= Layer::Framework,
     }
 }
 
@@ -118,8 +120,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn edges() {
-        for (user, used, dev, ok) in [
+    fn allows_only_permitted_dependencies() {
+        for (dependent, target, dev, ok) in [
             ("wk-gateway", "wk-link", false, true),
             ("wk-gateway", "wk-worker", false, false),
             ("wk-gateway", "wk-store", false, false),
@@ -141,7 +143,7 @@ mod tests {
             ("wk-load", "wk-wire", false, true),
             ("wk-api", "serde", false, true),
         ] {
-            assert_eq!(judge(user, used, dev).is_none(), ok, "{user} -> {used}");
+            assert_eq!(check_dependency(dependent, target, dev).is_none(), ok, "{dependent} -> {target}");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Checks the licences of all dependencies.
 
-use crate::rules::verdict;
+use crate::rules::ensure_no_problems;
 use crate::workspace::Metadata;
 
 const ALLOWED: &[&str] = &[
@@ -22,61 +22,61 @@ pub(crate) fn check(metadata: &Metadata) -> anyhow::Result<()> {
     for package in &metadata.packages {
         let name = format!("{} {}", package.name, package.version);
         match &package.license {
-            Some(expression) if accepted(expression) => {}
+            Some(expression) if is_allowed(expression) => {}
             Some(expression) => problems.push(format!("{name}: {expression} is not on the allow-list")),
             None => problems.push(format!("{name}: no licence expression (file: {})", package.license_file.as_deref().unwrap_or("none"))),
         }
     }
-    verdict(problems)
+    ensure_no_problems(problems)
 }
 
 /// Whether allowed licences alone can satisfy the expression. `AND` binds stronger than `OR`. The old `/` means `OR`.
-fn accepted(expression: &str) -> bool {
+fn is_allowed(expression: &str) -> bool {
     let spaced = expression.replace('(', " ( ").replace(')', " ) ").replace('/', " OR ");
-    let words: Vec<&str> = spaced.split_whitespace().collect();
-    let mut parser = Parser { words: &words, at: 0 };
-    let value = parser.any();
-    value && parser.at == words.len()
+    let tokens: Vec<&str> = spaced.split_whitespace().collect();
+    let mut parser = Parser { tokens: &tokens, position: 0 };
+    let allowed = parser.parse_or();
+    allowed && parser.position == tokens.len()
 }
 
 struct Parser<'a> {
-    words: &'a [&'a str],
-    at: usize,
+    tokens: &'a [&'a str],
+    position: usize,
 }
 
 impl Parser<'_> {
-    fn take(&mut self, word: &str) -> bool {
-        let found = self.words.get(self.at) == Some(&word);
-        self.at += usize::from(found);
+    fn eat(&mut self, token: &str) -> bool {
+        let found = self.tokens.get(self.position) == Some(&token);
+        self.position += usize::from(found);
         found
     }
 
-    fn any(&mut self) -> bool {
-        let mut value = self.all();
-        while self.take("OR") {
-            value |= self.all();
+    fn parse_or(&mut self) -> bool {
+        let mut allowed = self.parse_and();
+        while self.eat("OR") {
+            allowed |= self.parse_and();
         }
-        value
+        allowed
     }
 
-    fn all(&mut self) -> bool {
-        let mut value = self.one();
-        while self.take("AND") {
-            value &= self.one();
+    fn parse_and(&mut self) -> bool {
+        let mut allowed = self.parse_term();
+        while self.eat("AND") {
+            allowed &= self.parse_term();
         }
-        value
+        allowed
     }
 
-    fn one(&mut self) -> bool {
-        if self.take("(") {
-            let value = self.any();
-            return self.take(")") && value;
+    fn parse_term(&mut self) -> bool {
+        if self.eat("(") {
+            let allowed = self.parse_or();
+            return self.eat(")") && allowed;
         }
-        let Some(name) = self.words.get(self.at) else { return false };
-        self.at += 1;
-        if self.take("WITH") {
-            let full = format!("{name} WITH {}", self.words.get(self.at).unwrap_or(&""));
-            self.at += 1;
+        let Some(name) = self.tokens.get(self.position) else { return false };
+        self.position += 1;
+        if self.eat("WITH") {
+            let full = format!("{name} WITH {}", self.tokens.get(self.position).unwrap_or(&""));
+            self.position += 1;
             return ALLOWED.contains(&full.as_str());
         }
         ALLOWED.contains(name)
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expressions() {
+    fn evaluates_spdx_expressions() {
         for ok in [
             "MIT",
             "MIT/Apache-2.0",
@@ -97,12 +97,12 @@ mod tests {
             "Apache-2.0 WITH LLVM-exception OR GPL-3.0",
             "Unlicense OR MIT",
         ] {
-            assert!(accepted(ok), "{ok}");
+            assert!(is_allowed(ok), "{ok}");
         }
         for bad in
             ["GPL-3.0", "MIT AND GPL-3.0", "(MIT", "", "MIT MIT", "LGPL-2.1 OR (MIT AND MPL-2.0)", "GPL-2.0 WITH Classpath-exception-2.0"]
         {
-            assert!(!accepted(bad), "{bad}");
+            assert!(!is_allowed(bad), "{bad}");
         }
     }
 }

@@ -1,43 +1,44 @@
 //! Allows unsafe code in three files only.
 
-use crate::rules::verdict;
-use crate::workspace::Source;
+use crate::rules::ensure_no_problems;
+use crate::workspace::SourceFile;
 
-const ALLOWED: &[&str] = &["daemons/gateway/src/reactor/sys.rs", "supervisor/src/engine/sys.rs", "daemons/shared/lifecycle/src/fd.rs"];
+const ALLOWED_FILES: &[&str] =
+    &["daemons/gateway/src/reactor/sys.rs", "supervisor/src/engine/sys.rs", "daemons/shared/lifecycle/src/fd.rs"];
 
-pub(crate) fn check(sources: &[Source]) -> anyhow::Result<()> {
+pub(crate) fn check(sources: &[SourceFile]) -> anyhow::Result<()> {
     let mut problems = Vec::new();
-    for source in sources.iter().filter(|s| !ALLOWED.contains(&s.path.as_str())) {
-        for (number, line) in source.text.lines().enumerate() {
+    for source_file in sources.iter().filter(|source| !ALLOWED_FILES.contains(&source.path.as_str())) {
+        for (index, line) in source_file.text.lines().enumerate() {
             if is_unsafe(line) {
-                problems.push(format!("{}:{}: unsafe code is allowed in three files only", source.path, number + 1));
+                problems.push(format!("{}:{}: unsafe code is allowed in three files only", source_file.path, index + 1));
             }
         }
     }
-    verdict(problems)
+    ensure_no_problems(problems)
 }
 
 /// Whether the line has the keyword or a waiver of the lint, outside of comments and strings.
 fn is_unsafe(line: &str) -> bool {
-    let code = code_of(line);
+    let code = strip_strings_and_comments(line);
     let waived = code.contains("expect(unsafe_code") || code.contains("allow(unsafe_code");
-    let word = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    waived || code.split(|c| !word(c)).any(|w| w == "unsafe")
+    let is_word_char = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    waived || code.split(|c| !is_word_char(c)).any(|word| word == "unsafe")
 }
 
 /// The line without string literals and comment.
-fn code_of(line: &str) -> String {
+fn strip_strings_and_comments(line: &str) -> String {
     let mut code = String::new();
     let mut chars = line.chars().peekable();
-    let mut text = false;
+    let mut in_string = false;
     while let Some(c) = chars.next() {
         match c {
-            '\\' if text => {
+            '\\' if in_string => {
                 chars.next();
             }
-            '"' => text = !text,
-            '/' if !text && chars.peek() == Some(&'/') => break,
-            c if !text => code.push(c),
+            '"' => in_string = !in_string,
+            '/' if !in_string && chars.peek() == Some(&'/') => break,
+            c if !in_string => code.push(c),
             _ => {}
         }
     }
@@ -49,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sees_code_not_text() {
+    fn ignores_strings_and_comments() {
         assert!(is_unsafe("    let x = unsafe { y() };"));
         assert!(is_unsafe("unsafe impl Send for X {}"));
         assert!(is_unsafe("#![expect(unsafe_code, reason = \"x\")]"));

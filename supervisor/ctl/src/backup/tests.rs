@@ -1,113 +1,113 @@
 //! Tests which file a backup writes, and that a failed one leaves nothing.
 
 use futures_util::stream::iter;
-use wk_backup::{FORMAT, Manifest, Since, Writer};
+use wk_backup::{BaseBackup, FORMAT_VERSION, Manifest, Writer};
 
 use super::*;
 
-const MOMENT_MS: u64 = 1_700_000_000_123;
+const BACKUP_TIME_MS: u64 = 1_700_000_000_123;
 
 fn manifest() -> Manifest {
-    Manifest { format: FORMAT, cluster: "c".to_owned(), moment_ms: MOMENT_MS, ..Manifest::default() }
+    Manifest { format: FORMAT_VERSION, cluster: "c".to_owned(), created_at_ms: BACKUP_TIME_MS, ..Manifest::default() }
 }
 
 /// A backup in pieces, as the daemon sends it.
-fn pieces() -> Vec<Result<BackupPart, Status>> {
-    pieces_of(manifest())
+fn backup_parts() -> Vec<Result<BackupPart, Status>> {
+    backup_parts_for(manifest())
 }
 
-fn pieces_of(manifest: Manifest) -> Vec<Result<BackupPart, Status>> {
-    let whole = Writer::new(Vec::new(), manifest).unwrap().finish().unwrap();
-    let total = u64::try_from(whole.len()).unwrap();
-    whole.chunks(700).enumerate().map(|(n, data)| Ok(BackupPart { total: if n == 0 { total } else { 0 }, data: data.to_vec() })).collect()
+fn backup_parts_for(manifest: Manifest) -> Vec<Result<BackupPart, Status>> {
+    let archive = Writer::new(Vec::new(), manifest).unwrap().finish().unwrap();
+    let total = u64::try_from(archive.len()).unwrap();
+    archive.chunks(700).enumerate().map(|(n, data)| Ok(BackupPart { total: if n == 0 { total } else { 0 }, data: data.to_vec() })).collect()
 }
 
-async fn received(parts: Vec<Result<BackupPart, Status>>, to: &Path) -> Result<Made, Failure> {
-    receive(iter(parts), &To::of(to).unwrap(), None, Output::Name).await
+async fn receive_into(parts: Vec<Result<BackupPart, Status>>, target: &Path) -> Result<CompletedBackup, Failure> {
+    receive(iter(parts), &Target::from_arg(target).unwrap(), None, Output::Name).await
 }
 
 #[tokio::test]
-async fn an_older_file_is_replaced_by_a_whole_one_only() {
+async fn only_a_complete_backup_replaces_the_old_file() {
     let dir = tempfile::tempdir().unwrap();
-    let (file, part) = (dir.path().join("node.tar"), dir.path().join("node.tar.part"));
+    let (file, partial_path) = (dir.path().join("node.tar"), dir.path().join("node.tar.part"));
     fs::write(&file, "older").unwrap();
-    let mut damaged = pieces();
+    let mut damaged = backup_parts();
     damaged[0].as_mut().unwrap().data = vec![0; 700];
-    let mut broken = pieces();
+    let mut broken = backup_parts();
     broken.truncate(2);
     broken.push(Err(Status::unavailable("gone")));
-    let full = vec![Err(Status::resource_exhausted("another backup is made"))];
+    let busy = vec![Err(Status::resource_exhausted("another backup is made"))];
     for (parts, code) in [
         (Vec::new(), Exit::Incomplete),
-        (pieces().into_iter().take(3).collect(), Exit::Incomplete),
+        (backup_parts().into_iter().take(3).collect(), Exit::Incomplete),
         (damaged, Exit::Incomplete),
         (broken, Exit::Unreachable),
-        (full, Exit::Temporary),
+        (busy, Exit::Temporary),
     ] {
-        assert_eq!(received(parts, &file).await.unwrap_err().code, code.code());
-        assert_eq!((fs::read(&file).unwrap(), part.exists()), (b"older".to_vec(), false));
+        assert_eq!(receive_into(parts, &file).await.unwrap_err().code, code.code());
+        assert_eq!((fs::read(&file).unwrap(), partial_path.exists()), (b"older".to_vec(), false));
     }
     // The part file of a backup that was killed is replaced.
-    fs::write(&part, "half").unwrap();
-    let made = received(pieces(), &file).await.unwrap();
-    assert_eq!((made.moment_ms, made.bytes, part.exists()), (MOMENT_MS, fs::metadata(&file).unwrap().len(), false));
-    assert!(folder::read(&file).unwrap().is_some());
+    fs::write(&partial_path, "half").unwrap();
+    let completed = receive_into(backup_parts(), &file).await.unwrap();
+    assert_eq!((completed.moment_ms, completed.bytes, partial_path.exists()), (BACKUP_TIME_MS, fs::metadata(&file).unwrap().len(), false));
+    assert!(folder::read_backup(&file).unwrap().is_some());
 
     // The part file of a backup that is still running is kept.
-    let alive = Part::create(&file).unwrap();
-    assert_eq!(received(pieces(), &file).await.unwrap_err().code, Exit::Temporary.code());
-    drop(alive);
-    assert!(!part.exists());
+    let in_progress = PartialFile::create(&file).unwrap();
+    assert_eq!(receive_into(backup_parts(), &file).await.unwrap_err().code, Exit::Temporary.code());
+    drop(in_progress);
+    assert!(!partial_path.exists());
 }
 
 #[tokio::test]
-async fn in_a_folder_it_gets_a_name() {
+async fn folder_target_gets_generated_file_name() {
     use std::os::unix::fs::PermissionsExt;
     let dir = tempfile::tempdir().unwrap();
-    let new = dir.path().join("new/");
-    let path = received(pieces(), &new).await.unwrap().path.unwrap();
-    assert_eq!(path.parent(), Some(new.as_path()));
+    let new_folder = dir.path().join("new/");
+    let path = receive_into(backup_parts(), &new_folder).await.unwrap().path.unwrap();
+    assert_eq!(path.parent(), Some(new_folder.as_path()));
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-    assert_eq!(folder::full(&new).unwrap().path, path);
+    assert_eq!(folder::find_full_backup(&new_folder).unwrap().path, path);
 }
 
 #[tokio::test]
-async fn an_increment_is_refused_when_the_data_were_set_back() {
+async fn rejects_increment_after_data_rollback() {
     let dir = tempfile::tempdir().unwrap();
-    let table = |bytes| vec![wk_backup::File::new("cluster/data/000007.sst", bytes)];
-    let full = Backup { path: dir.path().join("full.tar"), bytes: 0, manifest: Manifest { files: table(5), ..manifest() } };
-    let to = To::of(&dir.path().join("new.tar")).unwrap();
+    let sst_files = |bytes| vec![wk_backup::FileEntry::new("cluster/data/000007.sst", bytes)];
+    let full = Backup { path: dir.path().join("full.tar"), bytes: 0, manifest: Manifest { files: sst_files(5), ..manifest() } };
+    let target = Target::from_arg(&dir.path().join("new.tar")).unwrap();
     for (bytes, code) in [(5, None), (6, Some(Exit::Usage.code()))] {
-        let since = Some(Since { moment_ms: MOMENT_MS, files: table(bytes) });
-        let made = receive(iter(pieces_of(Manifest { since, ..manifest() })), &to, Some(&full), Output::Name).await;
-        assert_eq!(made.err().map(|refused| refused.code), code);
+        let since = Some(BaseBackup { created_at_ms: BACKUP_TIME_MS, files: sst_files(bytes) });
+        let completed = receive(iter(backup_parts_for(Manifest { base: since, ..manifest() })), &target, Some(&full), Output::Name).await;
+        assert_eq!(completed.err().map(|failure| failure.code), code);
     }
 }
 
 #[tokio::test]
-async fn what_a_power_cut_has_left_goes_first() {
+async fn stale_partial_file_is_removed_first() {
     let dir = tempfile::tempdir().unwrap();
-    let killed = dir.path().join(format!("{}.part", folder::name(7)));
-    fs::write(&killed, "half").unwrap();
-    received(pieces(), dir.path()).await.unwrap();
-    assert!(!killed.exists(), "the next backup needs its room");
+    let partial_path = dir.path().join(format!("{}.part", folder::file_name(7)));
+    fs::write(&partial_path, "half").unwrap();
+    receive_into(backup_parts(), dir.path()).await.unwrap();
+    assert!(!partial_path.exists(), "the next backup needs its room");
 }
 
 #[test]
-fn what_is_no_file_is_refused() {
+fn rejects_target_that_is_not_a_regular_file() {
     let dir = tempfile::tempdir().unwrap();
-    assert_eq!(To::of(Path::new("/dev/null")).unwrap_err().code, Exit::Usage.code());
-    assert_eq!(To::of(dir.path()).unwrap(), To::Folder(dir.path().to_owned()));
+    assert_eq!(Target::from_arg(Path::new("/dev/null")).unwrap_err().code, Exit::Usage.code());
+    assert_eq!(Target::from_arg(dir.path()).unwrap(), Target::Folder(dir.path().to_owned()));
     let (link, file) = (dir.path().join("latest"), dir.path().join("a.tar"));
     fs::write(&file, "").unwrap();
     std::os::unix::fs::symlink(&file, &link).unwrap();
-    assert_eq!(To::of(&link).unwrap(), To::File(fs::canonicalize(file).unwrap()), "the link stays");
+    assert_eq!(Target::from_arg(&link).unwrap(), Target::File(fs::canonicalize(file).unwrap()), "the link stays");
 }
 
 #[test]
-fn an_old_backup_is_told_from_a_good_one() {
-    let line = |moment_ms| Last { moment_ms, bytes: 3 << 20 }.line(MOMENT_MS);
-    assert_eq!(line(MOMENT_MS - 3_600_000), ("last backup 1h0m ago, 3M".to_owned(), true));
-    assert!(!line(MOMENT_MS - 3 * 86_400_000).1 && !line(0).1 && line(0).0.contains("wkctl backup"));
-    assert!(line(MOMENT_MS + 5_000).1, "a clock that was set back");
+fn status_line_flags_stale_backup() {
+    let line = |moment_ms| LastBackup { moment_ms, bytes: 3 << 20 }.status_line(BACKUP_TIME_MS);
+    assert_eq!(line(BACKUP_TIME_MS - 3_600_000), ("last backup 1h0m ago, 3M".to_owned(), true));
+    assert!(!line(BACKUP_TIME_MS - 3 * 86_400_000).1 && !line(0).1 && line(0).0.contains("wkctl backup"));
+    assert!(line(BACKUP_TIME_MS + 5_000).1, "a clock that was set back");
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use wk_config::ByteSize;
 
 /// Exit codes of a backup.
-pub(super) const BACKUP_CODES: &str = "Exit codes:
+pub(super) const BACKUP_EXIT_CODES: &str = "Exit codes:
   0   the backup is complete
   5   the disk is full or broken
   64  the request is not possible
@@ -14,7 +14,7 @@ pub(super) const BACKUP_CODES: &str = "Exit codes:
   77  not permitted: call it as root, or as the user of the node";
 
 /// Exit codes of a restore.
-pub(super) const RESTORE_CODES: &str = "Exit codes:
+pub(super) const RESTORE_EXIT_CODES: &str = "Exit codes:
   0   restored; with --check: the backup is intact
   5   the backup is damaged or truncated, or the disk is full. Nothing was
       changed, except with --salvage, which restores the intact part
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rate_is_a_size() {
+    fn parses_rate_as_byte_size() {
         assert_eq!([parse_rate("64MB"), parse_rate("1g/s"), parse_rate(" 500 kb ")], [Ok(64 << 20), Ok(1 << 30), Ok(500 << 10)]);
         for text in ["0", "fast", "-1", "", "1.5GB"] {
             assert!(parse_rate(text).is_err(), "{text}");

@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 
-use crate::moment::past;
+use crate::time_arg::parse_past_time;
 
 /// Commands about one plugin.
 #[derive(Debug, Subcommand)]
@@ -17,7 +17,7 @@ pub(crate) enum PluginCommand {
         /// Plugin id, as `wkctl plugins` shows it
         plugin: String,
         /// Keys to set; an empty value unsets the key
-        #[arg(value_name = "KEY=VALUE", value_parser = parse_pair)]
+        #[arg(value_name = "KEY=VALUE", value_parser = parse_key_value)]
         pairs: Vec<(String, String)>,
     },
     /// Restarts a plugin, or starts one that was stopped
@@ -69,20 +69,20 @@ pub(crate) enum PluginCommand {
         /// Plugin id, as `wkctl plugins` shows it
         plugin: String,
         /// Where to begin: an age (2h) or a time (2026-05-01 08:00, with or without a time zone); default: the oldest stored message
-        #[arg(long, value_name = "TIME", value_parser = past)]
+        #[arg(long, value_name = "TIME", value_parser = parse_past_time)]
         from: Option<u64>,
     },
 }
 
 impl PluginCommand {
     /// Converts a command about stored messages into the matching webhook command. Plugins receive stored messages like webhooks do.
-    pub(crate) fn of_endpoint(&self) -> Option<WebhookCommand> {
-        let name = |plugin: &str| format!("plugin:{plugin}");
+    pub(crate) fn to_webhook_command(&self) -> Option<WebhookCommand> {
+        let endpoint_name = |plugin: &str| format!("plugin:{plugin}");
         Some(match self {
-            Self::Dead { plugin, forget } => WebhookCommand::Dead { webhook: name(plugin), forget: *forget },
-            Self::RetryDead { plugin } => WebhookCommand::RetryDead { webhook: name(plugin) },
-            Self::Skip { plugin } => WebhookCommand::Skip { webhook: name(plugin) },
-            Self::Replay { plugin, from } => WebhookCommand::Replay { webhook: name(plugin), from: *from },
+            Self::Dead { plugin, forget } => WebhookCommand::Dead { webhook: endpoint_name(plugin), forget: *forget },
+            Self::RetryDead { plugin } => WebhookCommand::RetryDead { webhook: endpoint_name(plugin) },
+            Self::Skip { plugin } => WebhookCommand::Skip { webhook: endpoint_name(plugin) },
+            Self::Replay { plugin, from } => WebhookCommand::Replay { webhook: endpoint_name(plugin), from: *from },
             _ => return None,
         })
     }
@@ -119,7 +119,7 @@ pub(crate) enum WebhookCommand {
         /// Name, as `wkctl webhooks` shows it
         webhook: String,
         /// Where to begin: an age (2h) or a time (2026-05-01 08:00, with or without a time zone); default: the oldest stored message
-        #[arg(long, value_name = "TIME", value_parser = past)]
+        #[arg(long, value_name = "TIME", value_parser = parse_past_time)]
         from: Option<u64>,
     },
 }
@@ -134,7 +134,7 @@ pub(crate) enum AlertCommand {
     },
 }
 
-fn parse_pair(text: &str) -> Result<(String, String), String> {
+fn parse_key_value(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
     Ok((key.to_owned(), value.to_owned()))
 }

@@ -19,7 +19,7 @@ pub(super) const EXIT_CODES: &str = "Exit codes:
   7  cancelled or superseded         78  configuration refused";
 
 /// All commands for people, by task.
-const GROUPS: [(&str, &[&str]); 6] = [
+const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     ("Look at the node", &["status", "top", "why", "logs", "events", "metrics", "analyze", "graph"]),
     ("Start, stop and change it", &["start", "stop", "restart", "roll", "scale", "reload", "reexec", "op"]),
     ("Handle a faulty daemon", &["hold", "unhold", "reset", "signal"]),
@@ -40,32 +40,32 @@ const SYNONYMS: [(&[&str], &str); 8] = [
     (&["reread", "update", "daemon-reload"], "reload"),
 ];
 /// Largest distance between a mistyped command and a suggested one. Unit: edits.
-const TYPO_MAX: usize = 2;
+const EDIT_DISTANCE_MAX: usize = 2;
 
 /// Parses a command line. The error is also the help or the version, if these were requested.
 pub(crate) fn parse(args: &[OsString]) -> Result<Cli, Error> {
     let command = Cli::command();
     let help = format!("{}\n\n{EXIT_CODES}", overview(&command));
-    let matches = command.override_help(help).try_get_matches_from(args).map_err(|error| explain(&error, args).unwrap_or(error))?;
+    let matches = command.override_help(help).try_get_matches_from(args).map_err(|error| improve_error(&error, args).unwrap_or(error))?;
     Cli::from_arg_matches(&matches)
 }
 
 /// Usage, commands and options.
 fn overview(command: &Command) -> String {
     let mut text = format!("{}\n\nUsage: wkctl [OPTIONS] <COMMAND>\n", command.get_about().unwrap_or_default());
-    for (title, names) in GROUPS {
+    for (title, names) in COMMAND_GROUPS {
         text += &format!("\n{title}:\n");
         for command in names.iter().filter_map(|name| command.find_subcommand(name)) {
             text += &format!("  {:<13}  {}\n", command.get_name(), command.get_about().unwrap_or_default());
         }
     }
-    let options: String = command.get_arguments().map(option).collect();
+    let options: String = command.get_arguments().map(format_option).collect();
     format!(
         "{text}\nOptions:\n{options}  -V, --version        Print the version\n  -h, --help           Print help; after a command, with its details"
     )
 }
 
-fn option(arg: &Arg) -> String {
+fn format_option(arg: &Arg) -> String {
     let short = arg.get_short().map(|short| format!("-{short}, ")).unwrap_or_default();
     let value = arg.get_value_names().and_then(<[_]>::first).map(ToString::to_string).unwrap_or_default();
     let flag = format!("{short}--{} {value}", arg.get_long().unwrap_or_default());
@@ -75,7 +75,7 @@ fn option(arg: &Arg) -> String {
 }
 
 /// A more helpful error than that of clap, if there is one.
-fn explain(error: &Error, args: &[OsString]) -> Option<Error> {
+fn improve_error(error: &Error, args: &[OsString]) -> Option<Error> {
     if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) {
         return None;
     }
@@ -84,40 +84,40 @@ fn explain(error: &Error, args: &[OsString]) -> Option<Error> {
     let outer = Command::new("wkctl").args(command.get_arguments()).allow_external_subcommands(true).try_get_matches_from(args).ok()?;
     let text = match outer.subcommand() {
         None => format!("a command is missing\n\n{}", overview(&command)),
-        Some(("scale", rest)) => scale_form(&rest.get_many::<OsString>("")?.filter_map(|word| word.to_str()).collect::<Vec<_>>())?,
+        Some(("scale", rest)) => scale_syntax_hint(&rest.get_many::<OsString>("")?.filter_map(|word| word.to_str()).collect::<Vec<_>>())?,
         Some((name, _)) if name == "help" || command.find_subcommand(name).is_some() => return None,
-        Some((name, _)) => unknown(name),
+        Some((name, _)) => unknown_command_hint(name),
     };
     Some(Error::raw(error.kind(), format!("{text}\n")))
 }
 
 /// Hint for `scale POOL N`.
-fn scale_form(words: &[&str]) -> Option<String> {
+fn scale_syntax_hint(words: &[&str]) -> Option<String> {
     let joined = words.windows(2).filter(|pair| pair.iter().all(|word| !word.starts_with("--"))).map(|pair| pair.join("="));
-    let meant = joined.into_iter().find(|text| text.parse::<Resize>().is_ok())?;
-    Some(format!("pool and number are one argument: `wkctl scale {meant}`"))
+    let suggested = joined.into_iter().find(|text| text.parse::<Resize>().is_ok())?;
+    Some(format!("pool and number are one argument: `wkctl scale {suggested}`"))
 }
 
-fn unknown(name: &str) -> String {
-    let typed = name.to_ascii_lowercase();
-    let commands = || GROUPS.iter().flat_map(|(_, names)| names.iter().copied());
-    let distance = |command: &str| if command.starts_with(&typed) { 0 } else { strsim::damerau_levenshtein(command, &typed) };
-    let nearest = commands().map(distance).min().filter(|edits| *edits <= TYPO_MAX.min(typed.len() / 2));
-    let meant: Vec<&str> = match SYNONYMS.iter().find(|(words, _)| words.contains(&typed.as_str())) {
+fn unknown_command_hint(name: &str) -> String {
+    let input = name.to_ascii_lowercase();
+    let commands = || COMMAND_GROUPS.iter().flat_map(|(_, names)| names.iter().copied());
+    let distance = |command: &str| if command.starts_with(&input) { 0 } else { strsim::damerau_levenshtein(command, &input) };
+    let min_distance = commands().map(distance).min().filter(|edits| *edits <= EDIT_DISTANCE_MAX.min(input.len() / 2));
+    let suggested: Vec<&str> = match SYNONYMS.iter().find(|(words, _)| words.contains(&input.as_str())) {
         Some((_, command)) => vec![command],
-        None => commands().filter(|command| !typed.is_empty() && Some(distance(command)) == nearest).collect(),
+        None => commands().filter(|command| !input.is_empty() && Some(distance(command)) == min_distance).collect(),
     };
-    if meant.is_empty() {
+    if suggested.is_empty() {
         return format!("there is no command {name:?}; `wkctl --help` lists the commands");
     }
-    format!("there is no command {name:?}, did you mean `wkctl {}`?", meant.join("` or `wkctl "))
+    format!("there is no command {name:?}, did you mean `wkctl {}`?", suggested.join("` or `wkctl "))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn refusal(line: &str) -> Error {
+    fn parse_error(line: &str) -> Error {
         parse(&line.split_whitespace().map(OsString::from).collect::<Vec<_>>()).unwrap_err()
     }
 
@@ -125,14 +125,14 @@ mod tests {
     fn each_visible_command_is_in_exactly_one_group() {
         let command = Cli::command();
         let mut visible: Vec<&str> = command.get_subcommands().filter(|c| !c.is_hide_set()).map(Command::get_name).collect();
-        let mut grouped = GROUPS.map(|(_, names)| names).concat();
+        let mut grouped = COMMAND_GROUPS.map(|(_, names)| names).concat();
         visible.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, visible);
     }
 
     #[test]
-    fn common_mistakes_get_the_right_command() {
+    fn common_mistakes_suggest_the_right_command() {
         for (line, hint) in [
             ("wkctl ps", "did you mean `wkctl status`?"),
             ("wkctl --node 7 list -o json", "did you mean `wkctl status`?"),
@@ -148,7 +148,7 @@ mod tests {
             ("wkctl op", "Usage: wkctl op"),
             ("wkctl --node 7", "Look at the node:"),
         ] {
-            let error = refusal(line);
+            let error = parse_error(line);
             assert!(error.exit_code() == 2 && error.to_string().contains(hint), "{line}: {error}");
         }
     }

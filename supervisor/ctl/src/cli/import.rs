@@ -1,6 +1,6 @@
 //! Command line of `wkctl import`.
 
-pub(super) const IMPORT_CODES: &str = "The import continues if this command ends or the node restarts. Exit codes:
+pub(super) const IMPORT_EXIT_CODES: &str = "The import continues if this command ends or the node restarts. Exit codes:
   0   all is imported, except what the output lists
   5   unread messages differ, or local data conflicts
   9   interrupted; the import continues

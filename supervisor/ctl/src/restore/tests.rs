@@ -3,38 +3,52 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use wk_backup::{FORMAT, Since, Writer};
+use wk_backup::{BaseBackup, FORMAT_VERSION, Writer};
 
 use super::*;
 
-const MOMENT_MS: u64 = 1_700_000_000_123;
-const TABLE: &str = "cluster/data/000007.sst";
+const BACKUP_TIME_MS: u64 = 1_700_000_000_123;
+const SST_FILE: &str = "cluster/data/000007.sst";
 
 /// Writes a backup of these files, each with its name as content.
-fn backup(path: &Path, names: &[&str], moment_ms: u64, since: Option<Since>) -> Manifest {
-    let content = |name: &str| format!("{name} of {moment_ms}");
-    let files = names.iter().map(|name| File::new(*name, content(name).len().try_into().unwrap())).collect();
+fn write_backup(path: &Path, names: &[&str], created_at_ms: u64, since: Option<BaseBackup>) -> Manifest {
+    let content = |name: &str| format!("{name} of {created_at_ms}");
+    let files = names.iter().map(|name| FileEntry::new(*name, content(name).len().try_into().unwrap())).collect();
     let cluster = "c".to_owned();
-    let manifest = Manifest { format: FORMAT, cluster, moment_ms, ids_ms: moment_ms + 1, since, files, ..Manifest::default() };
+    let manifest = Manifest {
+        format: FORMAT_VERSION,
+        cluster,
+        created_at_ms,
+        id_time_max_ms: created_at_ms + 1,
+        base: since,
+        files,
+        ..Manifest::default()
+    };
     let mut writer = Writer::new(fs::File::create(path).unwrap(), manifest.clone()).unwrap();
-    names.iter().for_each(|name| writer.file(content(name).as_bytes()).unwrap());
+    names.iter().for_each(|name| writer.write_file(content(name).as_bytes()).unwrap());
     writer.finish().unwrap();
     manifest
 }
 
-fn places(root: &Path) -> Places {
+fn target_paths(root: &Path) -> TargetPaths {
     let data = root.join("data");
     let (plugins, plugin_data) = (root.join("plugins"), root.join("plugins/plugindata"));
-    let (settings, start) = (root.join("wukongim.restored.yaml"), "start".to_owned());
-    Places { data, plugins, plugin_data, root: root.to_owned(), settings, start, ..Places::default() }
+    let (settings_file, start_command) = (root.join("wukongim.restored.yaml"), "start".to_owned());
+    TargetPaths { data, plugins, plugin_data, root: root.to_owned(), settings_file, start_command, ..TargetPaths::default() }
 }
 
-fn restored(file: &Path, increment: Option<&Path>, places: &Places, salvage: bool) -> Result<Exit, Failure> {
-    restore(Inputs::open(file, increment)?, places, How { salvage, ..How::default() }, Output::Name, &AtomicBool::new(false))
+fn run_restore(file: &Path, increment: Option<&Path>, paths: &TargetPaths, salvage: bool) -> Result<Exit, Failure> {
+    restore(
+        BackupInputs::open(file, increment)?,
+        paths,
+        RestoreOptions { salvage, ..RestoreOptions::default() },
+        Output::Name,
+        &AtomicBool::new(false),
+    )
 }
 
 /// All files and folders below a folder, by name.
-fn below(folder: &Path) -> Vec<String> {
+fn list_files(folder: &Path) -> Vec<String> {
     let mut found = Vec::new();
     let mut folders = vec![folder.to_owned()];
     while let Some(next) = folders.pop() {
@@ -47,15 +61,15 @@ fn below(folder: &Path) -> Vec<String> {
 }
 
 #[test]
-fn everything_is_put_where_it_belongs() {
+fn restores_files_to_their_target_folders() {
     let dir = tempfile::tempdir().unwrap();
     let (file, node) = (dir.path().join("node.tar"), dir.path().join("node"));
-    backup(&file, &["config/wukongim.yaml", "api/password", "plugins/robot", "plugins/plugindata/a", TABLE], MOMENT_MS, None);
-    let places = places(&node);
+    write_backup(&file, &["config/wukongim.yaml", "api/password", "plugins/robot", "plugins/plugindata/a", SST_FILE], BACKUP_TIME_MS, None);
+    let paths = target_paths(&node);
     // A disk that was just mounted contains this folder.
-    fs::create_dir_all(places.data.join("lost+found")).unwrap();
-    restored(&file, None, &places, false).unwrap();
-    let whole = [
+    fs::create_dir_all(paths.data.join("lost+found")).unwrap();
+    run_restore(&file, None, &paths, false).unwrap();
+    let expected = [
         "data/api/password",
         "data/cluster/data/000007.sst",
         "data/cluster/restored",
@@ -63,238 +77,249 @@ fn everything_is_put_where_it_belongs() {
         "plugins/robot",
         "wukongim.restored.yaml",
     ];
-    assert_eq!(below(&node), whole);
-    let note = Note { moment_ms: MOMENT_MS, ids_ms: MOMENT_MS + 1, cluster: "c".to_owned(), ..Note::default() };
-    assert_eq!(Note::read(&places.data).unwrap(), Some(note));
+    assert_eq!(list_files(&node), expected);
+    let marker = RestoreMarker {
+        created_at_ms: BACKUP_TIME_MS,
+        id_time_max_ms: BACKUP_TIME_MS + 1,
+        cluster: "c".to_owned(),
+        ..RestoreMarker::default()
+    };
+    assert_eq!(RestoreMarker::read(&paths.data).unwrap(), Some(marker));
 
     // Restore again: the existing data is refused, with a command that moves it away. Other files are put beside the existing ones.
-    let refused = restored(&file, None, &places, false).unwrap_err();
-    let line = format!("mv {} {}", places.data.display(), node.join("data.old").display());
-    assert!(refused.code == Exit::Usage.code() && refused.message.ends_with(&line), "{refused}");
-    fs::rename(&places.data, node.join("data.old")).unwrap();
-    restored(&file, None, &places, false).unwrap();
-    let found = below(&node);
+    let failure = run_restore(&file, None, &paths, false).unwrap_err();
+    let line = format!("mv {} {}", paths.data.display(), node.join("data.old").display());
+    assert!(failure.code == Exit::Usage.code() && failure.message.ends_with(&line), "{failure}");
+    fs::rename(&paths.data, node.join("data.old")).unwrap();
+    run_restore(&file, None, &paths, false).unwrap();
+    let found = list_files(&node);
     assert!(found.contains(&"plugins.restored/robot".to_owned()) && found.contains(&"wukongim.restored-2.yaml".to_owned()), "{found:?}");
-    assert_eq!(fs::read(node.join("plugins/robot")).unwrap(), format!("plugins/robot of {MOMENT_MS}").as_bytes());
+    assert_eq!(fs::read(node.join("plugins/robot")).unwrap(), format!("plugins/robot of {BACKUP_TIME_MS}").as_bytes());
 }
 
 /// A backup with this configuration.
-fn backup_with(path: &Path, config: &str, protections: &[&str]) {
+fn write_backup_with_config(path: &Path, config: &str, protections: &[&str]) {
     let protections = protections.iter().map(|setting| (*setting).to_owned()).collect();
-    let files = [(CONFIG, config), (TABLE, "rows")];
-    let list = files.iter().map(|(name, text)| File::new(*name, text.len().try_into().unwrap())).collect();
-    let manifest = Manifest { format: FORMAT, moment_ms: MOMENT_MS, protections, files: list, ..Manifest::default() };
+    let files = [(CONFIG_ENTRY, config), (SST_FILE, "rows")];
+    let list = files.iter().map(|(name, text)| FileEntry::new(*name, text.len().try_into().unwrap())).collect();
+    let manifest = Manifest { format: FORMAT_VERSION, created_at_ms: BACKUP_TIME_MS, protections, files: list, ..Manifest::default() };
     let mut writer = Writer::new(fs::File::create(path).unwrap(), manifest).unwrap();
-    files.iter().for_each(|(_, text)| writer.file(text.as_bytes()).unwrap());
+    files.iter().for_each(|(_, text)| writer.write_file(text.as_bytes()).unwrap());
     writer.finish().unwrap();
 }
 
 #[test]
-fn a_new_machine_gets_the_settings_of_the_backup_and_data_ask_for_what_protected_them() {
+fn restores_settings_and_records_required_protections() {
     let dir = tempfile::tempdir().unwrap();
     let (file, root) = (dir.path().join("node.tar"), dir.path().join("new"));
     let config = "rootDir: /srv/old\ntokenAuthOn: true\nmanagerToken: secret\ncluster: {nodeId: 7}\n";
-    backup_with(&file, config, &["httpsOnly: true"]);
-    let env = Env::from_pairs([("HOME", "/none")]).in_folder("/tmp");
-    let places = Places::of(None, Some(&root), &env).unwrap();
-    assert!(places.is_bare);
-    restored(&file, None, &places, false).unwrap();
+    write_backup_with_config(&file, config, &["httpsOnly: true"]);
+    let env = Env::from_pairs([("HOME", "/none")]).with_working_dir("/tmp");
+    let paths = TargetPaths::resolve(None, Some(&root), &env).unwrap();
+    assert!(paths.has_no_config);
+    run_restore(&file, None, &paths, false).unwrap();
     let path = root.join("wukongim.restored.yaml");
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600, "it has secrets");
-    let now = wk_config::load_file(Some(&path), false, &wk_config::Inputs::default()).unwrap().config;
+    let restored_config = wk_config::load_file(Some(&path), false, &wk_config::Inputs::default()).unwrap().config;
     assert_eq!(
-        (now.data_path(), now.token_auth_on, now.cluster.node_id),
-        (places.data.clone(), true, wk_config::Cluster::default().node_id)
+        (restored_config.data_path(), restored_config.token_auth_on, restored_config.cluster.node_id),
+        (paths.data.clone(), true, wk_config::Cluster::default().node_id)
     );
-    let asked = Note::read(&places.data).unwrap().unwrap().protections;
-    assert_eq!(asked, ["httpsOnly: true", "managerToken", "tokenAuthOn: true"]);
-    let note = Note::read(&places.data).unwrap().unwrap();
-    assert_eq!(lacks(&places, &note, Some(&path)), ["httpsOnly: true"], "a variable had set it");
-    assert!(places.start(Some(&path)).ends_with(&format!("--config {}", path.display())));
+    let required = RestoreMarker::read(&paths.data).unwrap().unwrap().protections;
+    assert_eq!(required, ["httpsOnly: true", "managerToken", "tokenAuthOn: true"]);
+    let marker = RestoreMarker::read(&paths.data).unwrap().unwrap();
+    assert_eq!(missing_protections(&paths, &marker, Some(&path)), ["httpsOnly: true"], "a variable had set it");
+    assert!(paths.start_command(Some(&path)).ends_with(&format!("--config {}", path.display())));
 
-    let places = Places::of(None, Some(&dir.path().join("other")), &env).unwrap();
-    let how = How { other_settings: true, ..How::default() };
-    restore(Inputs::open(&file, None).unwrap(), &places, how, Output::Name, &AtomicBool::new(false)).unwrap();
-    assert!(Note::read(&places.data).unwrap().unwrap().protections.is_empty());
+    let paths = TargetPaths::resolve(None, Some(&dir.path().join("other")), &env).unwrap();
+    let options = RestoreOptions { ignore_protections: true, ..RestoreOptions::default() };
+    restore(BackupInputs::open(&file, None).unwrap(), &paths, options, Output::Name, &AtomicBool::new(false)).unwrap();
+    assert!(RestoreMarker::read(&paths.data).unwrap().unwrap().protections.is_empty());
 }
 
 #[test]
-fn the_node_of_a_container_finds_the_settings_in_its_own_file() {
+fn container_settings_go_to_its_config_file() {
     let home = tempfile::tempdir().unwrap();
     let env = Env::from_pairs([("HOME", home.path().to_str().unwrap()), ("WK_CONTAINER", "1")]);
-    let own = home.path().join("wukongim/wk.yaml");
-    assert_eq!(Places::of(None, None, &env).unwrap().settings, own);
+    let container_config = home.path().join("wukongim/wk.yaml");
+    assert_eq!(TargetPaths::resolve(None, None, &env).unwrap().settings_file, container_config);
     fs::create_dir(home.path().join("wukongim")).unwrap();
-    fs::write(&own, "dataDir: /none/data\n").unwrap();
-    let places = Places::of(None, None, &env).unwrap();
-    assert_eq!((places.data, places.settings), ("/none/data".into(), home.path().join("wukongim/wukongim.restored.yaml")));
+    fs::write(&container_config, "dataDir: /none/data\n").unwrap();
+    let paths = TargetPaths::resolve(None, None, &env).unwrap();
+    assert_eq!((paths.data, paths.settings_file), ("/none/data".into(), home.path().join("wukongim/wukongim.restored.yaml")));
 }
 
 #[test]
-fn what_fails_leaves_nothing_and_the_next_try_works() {
+fn failed_restore_cleans_up_and_can_be_retried() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("node.tar");
-    let cut = dir.path().join("cut.tar");
+    let truncated = dir.path().join("cut.tar");
     let node = dir.path().join("node");
-    backup(&file, &["api/password", "plugins/robot", TABLE], MOMENT_MS, None);
+    write_backup(&file, &["api/password", "plugins/robot", SST_FILE], BACKUP_TIME_MS, None);
     let text = fs::read(&file).unwrap();
-    fs::write(&cut, &text[..text.len() - 3_000]).unwrap();
-    let places = places(&node);
-    let refused = restored(&cut, None, &places, false).unwrap_err();
-    assert!(refused.code == Exit::Incomplete.code() && refused.message.contains("cut"), "{refused}");
+    fs::write(&truncated, &text[..text.len() - 3_000]).unwrap();
+    let paths = target_paths(&node);
+    let failure = run_restore(&truncated, None, &paths, false).unwrap_err();
+    assert!(failure.code == Exit::Incomplete.code() && failure.message.contains("cut"), "{failure}");
     assert!(!node.exists());
     let interrupted =
-        restore(Inputs::open(&file, None).unwrap(), &places, How::default(), Output::Name, &AtomicBool::new(true)).unwrap_err();
+        restore(BackupInputs::open(&file, None).unwrap(), &paths, RestoreOptions::default(), Output::Name, &AtomicBool::new(true))
+            .unwrap_err();
     assert_eq!((interrupted.code, node.exists()), (Exit::Cancelled.code(), false));
 
-    // Leftovers of a restore that was killed while it moved the files to their places.
+    // Leftovers of a restore that was killed while it moved the files into place.
     for name in ["data/restore.part/cluster/data/1", "data/api/password", "plugins/restore.part/robot"] {
         fs::create_dir_all(node.join(name).parent().unwrap()).unwrap();
         fs::write(node.join(name), "half").unwrap();
     }
-    restored(&file, None, &places, false).unwrap();
-    assert_eq!(below(&node), ["data/api/password", "data/cluster/data/000007.sst", "data/cluster/restored", "plugins/robot"]);
+    run_restore(&file, None, &paths, false).unwrap();
+    assert_eq!(list_files(&node), ["data/api/password", "data/cluster/data/000007.sst", "data/cluster/restored", "plugins/robot"]);
 }
 
 #[test]
-fn a_node_that_runs_and_a_log_elsewhere_are_seen() {
+fn rejects_running_node_and_non_empty_raft_folder() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("node.tar");
-    backup(&file, &[TABLE], MOMENT_MS, None);
-    let places = Places { raft: Some(dir.path().join("log")), ..places(&dir.path().join("node")) };
-    fs::create_dir_all(places.data.join("cluster")).unwrap();
-    let lock = fs::File::create(places.data.join("cluster/lock")).unwrap();
+    write_backup(&file, &[SST_FILE], BACKUP_TIME_MS, None);
+    let paths = TargetPaths { raft: Some(dir.path().join("log")), ..target_paths(&dir.path().join("node")) };
+    fs::create_dir_all(paths.data.join("cluster")).unwrap();
+    let lock = fs::File::create(paths.data.join("cluster/lock")).unwrap();
     lock.lock().unwrap();
-    assert_eq!(restored(&file, None, &places, false).unwrap_err().code, Exit::Temporary.code());
+    assert_eq!(run_restore(&file, None, &paths, false).unwrap_err().code, Exit::Temporary.code());
     drop(lock);
-    fs::remove_dir_all(&places.data).unwrap();
+    fs::remove_dir_all(&paths.data).unwrap();
     fs::create_dir(dir.path().join("log")).unwrap();
     fs::write(dir.path().join("log/CURRENT"), "").unwrap();
-    assert!(restored(&file, None, &places, false).unwrap_err().message.contains("/log is not empty"));
+    assert!(run_restore(&file, None, &paths, false).unwrap_err().message.contains("/log is not empty"));
     fs::remove_file(dir.path().join("log/CURRENT")).unwrap();
-    restored(&file, None, &places, false).unwrap();
+    run_restore(&file, None, &paths, false).unwrap();
 }
 
 /// Daemons that run without a supervisor do not record their data folder.
 #[test]
-fn a_daemon_in_the_runtime_folder_of_the_node_prevents_a_restore() {
+fn rejects_restore_while_a_daemon_listens() {
     let dir = tempfile::tempdir().unwrap();
     let (file, config, root) = (dir.path().join("node.tar"), dir.path().join("w.yaml"), dir.path().display());
-    backup(&file, &[TABLE], MOMENT_MS, None);
+    write_backup(&file, &[SST_FILE], BACKUP_TIME_MS, None);
     fs::write(&config, format!("rootDir: {root}/node\nsupervisor: {{runtimeDir: {root}/run}}\n")).unwrap();
-    let places = Places::of(Some(&config), None, &Env::default()).unwrap();
-    let [ours, _other] = ["run/1001", "run/1002"].map(|folder| {
+    let paths = TargetPaths::resolve(Some(&config), None, &Env::default()).unwrap();
+    let [node_socket, _other] = ["run/1001", "run/1002"].map(|folder| {
         fs::create_dir_all(dir.path().join(folder)).unwrap();
         std::os::unix::net::UnixListener::bind(dir.path().join(folder).join("node.sock")).unwrap()
     });
-    assert_eq!(restored(&file, None, &places, false).unwrap_err().code, Exit::Temporary.code());
-    drop(ours);
-    restored(&file, None, &places, false).unwrap();
+    assert_eq!(run_restore(&file, None, &paths, false).unwrap_err().code, Exit::Temporary.code());
+    drop(node_socket);
+    run_restore(&file, None, &paths, false).unwrap();
 }
 
 #[test]
-fn an_increment_needs_exactly_its_full_backup() {
+fn increment_requires_its_own_base() {
     let dir = tempfile::tempdir().unwrap();
-    let [full, new, other] = ["full.tar", "new.tar", "other.tar"].map(|name| dir.path().join(name));
-    let files = backup(&full, &["api/password", TABLE, "cluster/data/000008.sst"], MOMENT_MS, None).files;
-    let since = Since { moment_ms: MOMENT_MS, files: vec![files[1].clone()] };
-    let newest = MOMENT_MS + 5;
-    backup(&new, &["api/password", "cluster/data/000009.sst"], newest, Some(since));
-    backup(&other, &[TABLE], MOMENT_MS - 1, None);
+    let [full, incremental, other] = ["full.tar", "new.tar", "other.tar"].map(|name| dir.path().join(name));
+    let files = write_backup(&full, &["api/password", SST_FILE, "cluster/data/000008.sst"], BACKUP_TIME_MS, None).files;
+    let base_backup = BaseBackup { created_at_ms: BACKUP_TIME_MS, files: vec![files[1].clone()] };
+    let newest_ms = BACKUP_TIME_MS + 5;
+    write_backup(&incremental, &["api/password", "cluster/data/000009.sst"], newest_ms, Some(base_backup));
+    write_backup(&other, &[SST_FILE], BACKUP_TIME_MS - 1, None);
 
     let node = dir.path().join("node");
-    let places = places(&node);
-    for (file, increment, words) in [(&new, None, "full backup of"), (&other, Some(&new), "together"), (&full, Some(&other), "both")] {
-        let refused = restored(file, increment.map(PathBuf::as_path), &places, false).unwrap_err();
-        assert!(refused.code == Exit::Usage.code() && refused.message.contains(words), "{refused}");
+    let paths = target_paths(&node);
+    for (file, increment, expected) in
+        [(&incremental, None, "full backup of"), (&other, Some(&incremental), "together"), (&full, Some(&other), "both")]
+    {
+        let failure = run_restore(file, increment.map(PathBuf::as_path), &paths, false).unwrap_err();
+        assert!(failure.code == Exit::Usage.code() && failure.message.contains(expected), "{failure}");
     }
     // The files can be named in any order.
-    restored(&new, Some(&full), &places, false).unwrap();
+    run_restore(&incremental, Some(&full), &paths, false).unwrap();
     assert_eq!(
-        below(&node),
+        list_files(&node),
         ["data/api/password", "data/cluster/data/000007.sst", "data/cluster/data/000009.sst", "data/cluster/restored"]
     );
-    assert_eq!(fs::read_to_string(places.data.join("api/password")).unwrap(), format!("api/password of {newest}"));
-    assert_eq!(Note::read(&places.data).unwrap().unwrap().moment_ms, newest);
+    assert_eq!(fs::read_to_string(paths.data.join("api/password")).unwrap(), format!("api/password of {newest_ms}"));
+    assert_eq!(RestoreMarker::read(&paths.data).unwrap().unwrap().created_at_ms, newest_ms);
 }
 
 #[test]
-fn salvage_leaves_out_what_is_damaged() {
+fn salvage_skips_damaged_files() {
     let dir = tempfile::tempdir().unwrap();
     let (file, node) = (dir.path().join("node.tar"), dir.path().join("node"));
-    backup(&file, &["api/password", TABLE], MOMENT_MS, None);
+    write_backup(&file, &["api/password", SST_FILE], BACKUP_TIME_MS, None);
     let mut text = fs::read(&file).unwrap();
-    let content = format!("{TABLE} of {MOMENT_MS}");
-    let at = text.windows(content.len()).position(|window| window == content.as_bytes()).unwrap();
-    text[at] ^= 1;
+    let content = format!("{SST_FILE} of {BACKUP_TIME_MS}");
+    let offset = text.windows(content.len()).position(|window| window == content.as_bytes()).unwrap();
+    text[offset] ^= 1;
     fs::write(&file, text).unwrap();
-    let places = places(&node);
-    let refused = restored(&file, None, &places, false).unwrap_err();
-    assert!(refused.message.contains(TABLE) && refused.message.contains("--salvage") && !node.exists(), "{refused}");
-    assert_eq!(restored(&file, None, &places, true).unwrap(), Exit::Incomplete, "the exit code reports the loss");
-    assert_eq!(below(&node), ["data/api/password", "data/cluster/restored"]);
-    assert!(Note::read(&places.data).unwrap().unwrap().salvage);
+    let paths = target_paths(&node);
+    let failure = run_restore(&file, None, &paths, false).unwrap_err();
+    assert!(failure.message.contains(SST_FILE) && failure.message.contains("--salvage") && !node.exists(), "{failure}");
+    assert_eq!(run_restore(&file, None, &paths, true).unwrap(), Exit::Incomplete, "the exit code reports the loss");
+    assert_eq!(list_files(&node), ["data/api/password", "data/cluster/restored"]);
+    assert!(RestoreMarker::read(&paths.data).unwrap().unwrap().salvage);
 }
 
 #[test]
-fn half_of_a_backup_is_no_success_and_a_whole_one_is() {
+fn salvage_exit_code_reports_truncation() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("node.tar");
-    backup(&file, &["api/password", TABLE, "cluster/data/000008.sst"], MOMENT_MS, None);
-    assert_eq!(restored(&file, None, &places(&dir.path().join("whole")), true).unwrap(), Exit::Done);
+    write_backup(&file, &["api/password", SST_FILE, "cluster/data/000008.sst"], BACKUP_TIME_MS, None);
+    assert_eq!(run_restore(&file, None, &target_paths(&dir.path().join("whole")), true).unwrap(), Exit::Success);
     let text = fs::read(&file).unwrap();
     fs::write(&file, &text[..text.len() / 2]).unwrap();
-    assert_eq!(restored(&file, None, &places(&dir.path().join("half")), true).unwrap(), Exit::Incomplete);
+    assert_eq!(run_restore(&file, None, &target_paths(&dir.path().join("half")), true).unwrap(), Exit::Incomplete);
 }
 
 #[test]
-fn a_packed_backup_is_told_how_to_unpack_it() {
+fn compressed_backup_error_suggests_unpack_command() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("node.tar.gz");
     fs::write(&file, b"\x1f\x8b\x08\0").unwrap();
-    let refused = Inputs::open(&file, None).unwrap_err();
+    let failure = BackupInputs::open(&file, None).unwrap_err();
     assert!(
-        refused.code == Exit::Usage.code() && refused.message.ends_with(&format!("zcat {} | wkctl restore -", file.display())),
-        "{refused}"
+        failure.code == Exit::Usage.code() && failure.message.ends_with(&format!("zcat {} | wkctl restore -", file.display())),
+        "{failure}"
     );
 }
 
 #[test]
-fn a_check_needs_no_place() {
+fn check_works_without_target_folder() {
     let dir = tempfile::tempdir().unwrap();
     let (file, other) = (dir.path().join("node.tar"), dir.path().join("other"));
-    let manifest = backup(&file, &[TABLE], MOMENT_MS, None);
-    let checked = |path: &Path| check(Inputs::open(path, None)?, Output::Name, &AtomicBool::new(false));
-    assert_eq!(checked(&file).unwrap(), Exit::Done);
-    assert!(described("a", &manifest, Output::Table).starts_with("a is whole: 0K, all that node 0 had at 2023-11-14 22:13:20.123Z"));
+    let manifest = write_backup(&file, &[SST_FILE], BACKUP_TIME_MS, None);
+    let run_check = |path: &Path| check(BackupInputs::open(path, None)?, Output::Name, &AtomicBool::new(false));
+    assert_eq!(run_check(&file).unwrap(), Exit::Success);
+    assert!(describe_backup("a", &manifest, Output::Table).starts_with("a is whole: 0K, all that node 0 had at 2023-11-14 22:13:20.123Z"));
     fs::write(&other, "text").unwrap();
-    assert_eq!([&other, &dir.path().join("none")].map(|path| checked(path).unwrap_err().code), [Exit::Usage.code(); 2]);
+    assert_eq!([&other, &dir.path().join("none")].map(|path| run_check(path).unwrap_err().code), [Exit::Usage.code(); 2]);
     fs::write(&other, &fs::read(&file).unwrap()[..2_000]).unwrap();
-    assert_eq!(checked(&other).unwrap_err().code, Exit::Incomplete.code());
+    assert_eq!(run_check(&other).unwrap_err().code, Exit::Incomplete.code());
 }
 
 #[test]
-fn later_data_and_an_early_clock_are_refused() {
+fn rejects_newer_features_and_clock_behind_backup() {
     let dir = tempfile::tempdir().unwrap();
-    let places = places(dir.path());
-    let of = |features, now_ms| {
-        let newest = Manifest { moment_ms: MOMENT_MS, features, version: "9.0.0".to_owned(), ..Manifest::default() };
-        may_begin(&newest, &places, 0, now_ms).map_err(|refused| refused.message)
+    let paths = target_paths(dir.path());
+    let check_with = |features, now_ms| {
+        let newest_ms = Manifest { created_at_ms: BACKUP_TIME_MS, features, version: "9.0.0".to_owned(), ..Manifest::default() };
+        check_preconditions(&newest_ms, &paths, 0, now_ms).map_err(|failure| failure.message)
     };
-    assert_eq!(of(features::NEWEST, MOMENT_MS), Ok(()));
-    assert!(of(features::NEWEST + 1, MOMENT_MS).unwrap_err().contains("9.0.0"));
-    assert!(of(features::NEWEST, MOMENT_MS - 1).unwrap_err().contains("clock"));
+    assert_eq!(check_with(features::NEWEST, BACKUP_TIME_MS), Ok(()));
+    assert!(check_with(features::NEWEST + 1, BACKUP_TIME_MS).unwrap_err().contains("9.0.0"));
+    assert!(check_with(features::NEWEST, BACKUP_TIME_MS - 1).unwrap_err().contains("clock"));
 }
 
 #[test]
-fn folders_follow_from_the_configuration() {
-    let env = Env::from_pairs([("HOME", "/home/im")]).in_folder("/tmp");
+fn target_paths_derive_from_config() {
+    let env = Env::from_pairs([("HOME", "/home/im")]).with_working_dir("/tmp");
     let dir = tempfile::tempdir().unwrap();
-    let data = Places::of(None, Some(Path::new("/none/of/these")), &env).unwrap();
-    assert_eq!((data.data.as_path(), data.plugins.as_path()), (Path::new("/none/of/these"), Path::new("/none/of/these/plugins")));
-    assert!(data.start.ends_with("--data /none/of/these") && data.raft.is_none());
+    let from_data_dir = TargetPaths::resolve(None, Some(Path::new("/none/of/these")), &env).unwrap();
+    assert_eq!(
+        (from_data_dir.data.as_path(), from_data_dir.plugins.as_path()),
+        (Path::new("/none/of/these"), Path::new("/none/of/these/plugins"))
+    );
+    assert!(from_data_dir.start_command.ends_with("--data /none/of/these") && from_data_dir.raft.is_none());
     let file = dir.path().join("w.yaml");
     fs::write(&file, "rootDir: /none/root\nstorage: {raftDir: /none/log}\n").unwrap();
-    let config = Places::of(Some(&file), None, &env).unwrap();
-    assert_eq!((config.data, config.raft), ("/none/root/data".into(), Some("/none/log".into())));
+    let from_config = TargetPaths::resolve(Some(&file), None, &env).unwrap();
+    assert_eq!((from_config.data, from_config.raft), ("/none/root/data".into(), Some("/none/log".into())));
 }

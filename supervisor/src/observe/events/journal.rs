@@ -11,32 +11,32 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use wk_config::Env;
-use wk_ctl::words::KIND_CRASH_LOOP;
+use wk_ctl::event_format::KIND_CRASH_LOOP;
 use wk_proto::supervisor::v1 as pb;
 
-use crate::limits::EVENT_RING;
 use crate::metrics::Counters;
-use crate::outlet::Outlet;
+use crate::output_queue::OutputQueue;
+use crate::resource_limits::EVENT_RING_CAPACITY;
 
 /// Socket of the journal.
-const SOCKET: &str = "/run/systemd/journal/socket";
+const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";
 /// Syslog identifier of the entries. The journal uses the same one for lines of standard output.
-const IDENTIFIER: &str = "wksupervisor";
+const SYSLOG_IDENTIFIER: &str = "wksupervisor";
 /// Message id for an instance that entered another state.
-const STATE: &str = "56d289f2546c4440b6c2721749e1020b";
+const STATE_MESSAGE_ID: &str = "56d289f2546c4440b6c2721749e1020b";
 /// Longest text. A longer one is cut, so that an entry fits into a datagram. Unit: bytes.
 const TEXT_BYTES_MAX: usize = 16 << 10;
 
 /// Message id and priority of an entry. The ids must never change, because catalogs and filters use them. Priorities are those of syslog.
 /// 3: an operator must act; 4: a problem that is being handled; 5: result of a command; 6: normal life cycle.
-fn kind(event: &pb::Event) -> (&'static str, u8) {
+fn id_and_priority(event: &pb::Event) -> (&'static str, u8) {
     match (event.kind.as_str(), event.to.as_str()) {
         // The process ended by itself and will be restarted.
         ("state", "backoff") => ("31f4dddc3b3c45dbb8c5ba3e72d99437", if event.cause == "oom" { 3 } else { 4 }),
         // The instance is not restarted, or its process cannot be killed.
         ("state", "failed" | "stuck") => ("05386694fb424c04b464b9d51e0c6384", 3),
-        ("state", "degraded" | "suspect" | "stopping") => (STATE, 4),
-        ("state", _) => (STATE, 6),
+        ("state", "degraded" | "suspect" | "stopping") => (STATE_MESSAGE_ID, 4),
+        ("state", _) => (STATE_MESSAGE_ID, 6),
         (KIND_CRASH_LOOP, _) => ("7b94003ebbdf4a5aac811544de5c6c94", 3),
         ("operation", _) => ("1c981e9661294bd898c1b130b7ffe5f3", 5),
         ("command", _) => ("853a4bf8e3184dba9aebf2e6df9c171c", 5),
@@ -48,64 +48,64 @@ fn kind(event: &pb::Event) -> (&'static str, u8) {
 /// Connection to the journal.
 #[derive(Debug)]
 pub struct Journal {
-    out: Outlet<Arc<pb::Event>>,
+    out: OutputQueue<Arc<pb::Event>>,
     counters: Arc<Counters>,
 }
 
 impl Journal {
-    /// Opens the connection. `choice` is `supervisor.journal`: `auto` (if started by systemd), `off`, or the path of a socket.
+    /// Opens the connection. `setting` is `supervisor.journal`: `auto` (if started by systemd), `off`, or the path of a socket.
     ///
     /// # Errors
     /// No descriptor is free.
-    pub fn open(choice: &str, env: &Env, counters: Arc<Counters>) -> io::Result<Option<Self>> {
-        let path = match choice {
-            "auto" | "" if is_below_systemd(env, own_output().as_deref()) => SOCKET,
+    pub fn open(setting: &str, env: &Env, counters: Arc<Counters>) -> io::Result<Option<Self>> {
+        let path = match setting {
+            "auto" | "" if is_started_by_systemd(env, stdout_stream_id().as_deref()) => JOURNAL_SOCKET,
             "auto" | "" | "off" => return Ok(None),
             path => path,
         };
         let socket = UnixDatagram::unbound()?;
         let path = PathBuf::from(path);
-        let lost = counters.clone();
+        let sender_counters = counters.clone();
         // Send by path, so that it also works after a restart of the journal.
         let send = move |event: Arc<pb::Event>| {
-            if socket.send_to(&entry(&event), &path).is_err() {
-                lost.journal_dropped.inc();
+            if socket.send_to(&encode_entry(&event), &path).is_err() {
+                sender_counters.journal_dropped.inc();
             }
         };
-        Ok(Some(Self { out: Outlet::new("journal", EVENT_RING, send), counters }))
+        Ok(Some(Self { out: OutputQueue::new("journal", EVENT_RING_CAPACITY, send), counters }))
     }
 
     /// Queues one entry.
     pub fn write(&self, event: Arc<pb::Event>) {
-        if !self.out.say(event) {
+        if !self.out.push(event) {
             self.counters.journal_dropped.inc();
         }
     }
 }
 
 /// Device and inode of standard output, in the form of `JOURNAL_STREAM`.
-fn own_output() -> Option<String> {
+fn stdout_stream_id() -> Option<String> {
     let stat = rustix::fs::fstat(io::stdout().as_fd()).ok()?;
     Some(format!("{}:{}", stat.st_dev, stat.st_ino))
 }
 
 /// Whether systemd started this process directly. Shells and other programs in a unit inherit the variables of systemd too. Only
 /// `SYSTEMD_EXEC_PID` and `JOURNAL_STREAM` show for which process they were set.
-fn is_below_systemd(env: &Env, output: Option<&str>) -> bool {
+fn is_started_by_systemd(env: &Env, output: Option<&str>) -> bool {
     let main_process = env.get("INVOCATION_ID").is_some() && env.get("SYSTEMD_EXEC_PID") == Some(&std::process::id().to_string());
     main_process || output.is_some_and(|output| env.get("JOURNAL_STREAM") == Some(output))
 }
 
-fn entry(event: &pb::Event) -> Vec<u8> {
+fn encode_entry(event: &pb::Event) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(1024);
     let daemon = event.instance.split_once('@').map_or("", |(daemon, _)| daemon);
     let number = |n: u64| if n == 0 { String::new() } else { n.to_string() };
-    let (id, priority) = kind(event);
+    let (id, priority) = id_and_priority(event);
     for (name, value) in [
         ("MESSAGE", message(event).as_str()),
         ("PRIORITY", &priority.to_string()),
         ("MESSAGE_ID", id),
-        ("SYSLOG_IDENTIFIER", IDENTIFIER),
+        ("SYSLOG_IDENTIFIER", SYSLOG_IDENTIFIER),
         ("WK_SEQ", &number(event.seq)),
         ("WK_KIND", &event.kind),
         ("WK_DAEMON", daemon),
@@ -116,12 +116,12 @@ fn entry(event: &pb::Event) -> Vec<u8> {
         ("WK_CAUSE", &event.cause),
         ("WK_ACTOR", &event.actor),
     ] {
-        put(&mut bytes, name, value);
+        put_field(&mut bytes, name, value);
     }
     bytes
 }
 
-/// Text of an entry for people.
+/// Text of an entry for users.
 fn message(event: &pb::Event) -> String {
     let mut text = match event.kind.as_str() {
         "state" => format!("{}: {} -> {} ({})", event.instance, event.from, event.to, event.cause),
@@ -140,7 +140,7 @@ fn message(event: &pb::Event) -> String {
 }
 
 /// Appends one field. An empty one is left out.
-fn put(bytes: &mut Vec<u8>, name: &str, value: &str) {
+fn put_field(bytes: &mut Vec<u8>, name: &str, value: &str) {
     if value.is_empty() {
         return;
     }
@@ -176,8 +176,8 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_has_its_fields_and_no_empty_ones() {
-        let text = String::from_utf8(entry(&event("state", "backoff", "exit 1; next try in 0.2 s"))).unwrap();
+    fn entry_has_all_fields_except_empty_ones() {
+        let text = String::from_utf8(encode_entry(&event("state", "backoff", "exit 1; next try in 0.2 s"))).unwrap();
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(
             lines,
@@ -199,48 +199,51 @@ mod tests {
     }
 
     #[test]
-    fn a_text_of_several_lines_carries_its_length_and_a_long_one_is_cut() {
-        let bytes = entry(&event("supervisor", "", "a\nb"));
+    fn multiline_text_is_length_prefixed_and_truncated() {
+        let bytes = encode_entry(&event("supervisor", "", "a\nb"));
         let value = b"worker.user@3: a\nb";
-        let want = [b"MESSAGE\n".as_slice(), &(value.len() as u64).to_le_bytes(), value, b"\n"].concat();
-        assert_eq!(bytes.get(..want.len()), Some(want.as_slice()));
+        let expected = [b"MESSAGE\n".as_slice(), &(value.len() as u64).to_le_bytes(), value, b"\n"].concat();
+        assert_eq!(bytes.get(..expected.len()), Some(expected.as_slice()));
         let long = message(&event("supervisor", "", &"é".repeat(TEXT_BYTES_MAX)));
         assert!(long.len() <= TEXT_BYTES_MAX && long.len() > TEXT_BYTES_MAX - 4);
     }
 
     #[test]
-    fn the_worse_the_lower() {
-        let of = |word, to, cause: &str| kind(&pb::Event { cause: cause.into(), ..event(word, to, "") }).1;
-        assert_eq!((of("state", "failed", "exit"), of("state", "backoff", "oom"), of("crash-loop", "", "exit")), (3, 3, 3));
-        assert_eq!(of("state", "backoff", "exit"), 4);
-        assert_eq!((of("denied", "", "denied"), of("operation", "", "stop"), of("state", "ready", "serving")), (4, 5, 6));
+    fn priority_follows_severity() {
+        let priority = |kind, to, cause: &str| id_and_priority(&pb::Event { cause: cause.into(), ..event(kind, to, "") }).1;
+        assert_eq!(
+            (priority("state", "failed", "exit"), priority("state", "backoff", "oom"), priority("crash-loop", "", "exit")),
+            (3, 3, 3)
+        );
+        assert_eq!(priority("state", "backoff", "exit"), 4);
+        assert_eq!((priority("denied", "", "denied"), priority("operation", "", "stop"), priority("state", "ready", "serving")), (4, 5, 6));
     }
 
     /// The catalog explains each message id, and no others.
     #[test]
-    fn the_catalog_names_the_same_ids() {
+    fn catalog_lists_the_same_message_ids() {
         let catalog = include_str!("../../../../systemd/wukongim.catalog");
-        let mut named: Vec<&str> = catalog.lines().filter_map(|l| l.strip_prefix("-- ")).map(str::trim).collect();
+        let mut catalog_ids: Vec<&str> = catalog.lines().filter_map(|l| l.strip_prefix("-- ")).map(str::trim).collect();
         let states = ["ready", "backoff", "failed"].map(|to| event("state", to, ""));
-        let others = [KIND_CRASH_LOOP, "operation", "command", "denied", "supervisor"].map(|word| event(word, "", ""));
-        let mut ids: Vec<&str> = states.iter().chain(&others).map(|event| kind(event).0).collect();
-        named.sort_unstable();
+        let others = [KIND_CRASH_LOOP, "operation", "command", "denied", "supervisor"].map(|kind| event(kind, "", ""));
+        let mut ids: Vec<&str> = states.iter().chain(&others).map(|event| id_and_priority(event).0).collect();
+        catalog_ids.sort_unstable();
         ids.sort_unstable();
-        assert_eq!(named, ids);
+        assert_eq!(catalog_ids, ids);
     }
 
     #[test]
-    fn inherited_variables_alone_do_not_make_us_a_service() {
-        let own = std::process::id().to_string();
+    fn inherited_variables_do_not_imply_systemd() {
+        let own_pid = std::process::id().to_string();
         let env = |pairs: &[(&str, &str)]| Env::from_pairs(pairs.iter().copied());
-        assert!(is_below_systemd(&env(&[("INVOCATION_ID", "1"), ("SYSTEMD_EXEC_PID", &own)]), None));
-        assert!(is_below_systemd(&env(&[("JOURNAL_STREAM", "8:1")]), Some("8:1")));
-        assert!(!is_below_systemd(&env(&[("INVOCATION_ID", "1"), ("SYSTEMD_EXEC_PID", "1"), ("JOURNAL_STREAM", "8:1")]), Some("8:2")));
-        assert!(!is_below_systemd(&env(&[]), None));
+        assert!(is_started_by_systemd(&env(&[("INVOCATION_ID", "1"), ("SYSTEMD_EXEC_PID", &own_pid)]), None));
+        assert!(is_started_by_systemd(&env(&[("JOURNAL_STREAM", "8:1")]), Some("8:1")));
+        assert!(!is_started_by_systemd(&env(&[("INVOCATION_ID", "1"), ("SYSTEMD_EXEC_PID", "1"), ("JOURNAL_STREAM", "8:1")]), Some("8:2")));
+        assert!(!is_started_by_systemd(&env(&[]), None));
     }
 
     #[test]
-    fn a_journal_that_does_not_read_is_not_waited_for_and_gets_all_entries_in_order() {
+    fn slow_journal_does_not_block_and_keeps_order() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("journal");
         let counters = Arc::new(Counters::default());

@@ -1,5 +1,5 @@
 //! Limits the size of logs while daemons write to them. A log over the limit is renamed to `<name>.log.1`, and its writer gets a new file
-//! ([`super::moved`]). Until the writer has switched, it writes to the old file, so no line is lost.
+//! ([`super::recreate`]). Until the writer has switched, it writes to the old file, so no line is lost.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -11,38 +11,38 @@ use std::time::{Duration, Instant};
 use tokio::time::{MissedTickBehavior, interval};
 use wk_types::InstanceName;
 
-use super::moved::{Folder, Writer, bring_back, elsewhere};
-use crate::engine::blocking::blocking;
-use crate::limits::LOG_LOOK_EVERY;
+use super::recreate::{FolderWatcher, LogWriter, is_log_moved, recreate_log};
+use crate::engine::blocking::run_blocking;
 use crate::metrics::Counters;
+use crate::resource_limits::LOG_CHECK_INTERVAL;
 
 /// Longest wait for a writer to switch to its new file. A process that hangs switches later.
-const TAKEN_WITHIN: Duration = Duration::from_secs(1);
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Keeps the logs of a folder below `max` bytes, and restores logs that were moved away. Never returns.
-pub async fn keep(dir: PathBuf, max: u64, counters: Arc<Counters>, writers: impl Fn() -> Vec<Writer>) {
-    let mut look = interval(LOG_LOOK_EVERY);
-    look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+/// Keeps the logs of a folder below `bytes_max` bytes, and restores logs that were moved away. Never returns.
+pub async fn maintain(dir: PathBuf, bytes_max: u64, counters: Arc<Counters>, writers: impl Fn() -> Vec<LogWriter>) {
+    let mut ticker = interval(LOG_CHECK_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut failed, mut lost) = (BTreeSet::new(), BTreeSet::new());
-    let folder = Folder::watch(&dir);
+    let watcher = FolderWatcher::watch(&dir);
     loop {
         // Both branches are cancel-safe.
         let due = tokio::select! {
-            _ = look.tick() => true,
-            () = folder.changed() => false,
+            _ = ticker.tick() => true,
+            () = watcher.changed() => false,
         };
-        for writer in writers().into_iter().filter(elsewhere) {
-            let of = writer.clone();
-            if let Err(err) = blocking(move || bring_back(&of)).await
+        for writer in writers().into_iter().filter(is_log_moved) {
+            let owned = writer.clone();
+            if let Err(err) = run_blocking(move || recreate_log(&owned)).await
                 && lost.insert((writer.path.clone(), writer.pid))
             {
                 tracing::warn!(%err, path = %writer.path.display(), "log was moved away, its new lines are lost until the next start of its daemon");
             }
         }
-        folder.again();
-        for path in if due { over(&dir, max) } else { Vec::new() } {
-            let (of, writer) = (path.clone(), writers().into_iter().find(|writer| writer.path == path));
-            match blocking(move || rotate(&of, max, writer.as_ref())).await {
+        watcher.rewatch();
+        for path in if due { oversized_logs(&dir, bytes_max) } else { Vec::new() } {
+            let (owned, writer) = (path.clone(), writers().into_iter().find(|writer| writer.path == path));
+            match run_blocking(move || rotate(&owned, bytes_max, writer.as_ref())).await {
                 Ok(()) => {
                     counters.log_rotations.inc();
                     failed.remove(&path);
@@ -56,43 +56,43 @@ pub async fn keep(dir: PathBuf, max: u64, counters: Arc<Counters>, writers: impl
 }
 
 /// Logs of the daemons and the supervisor that are over the limit.
-fn over(dir: &Path, max: u64) -> Vec<PathBuf> {
-    let ours = |path: &PathBuf| {
+fn oversized_logs(dir: &Path, bytes_max: u64) -> Vec<PathBuf> {
+    let is_node_log = |path: &PathBuf| {
         let name = path.file_name().and_then(|n| n.to_str()?.strip_suffix(".log"));
         name.is_some_and(|name| name == "supervisor" || name.parse::<InstanceName>().is_ok())
     };
-    let list = fs::read_dir(dir).into_iter().flatten().flatten().map(|e| e.path());
-    list.filter(ours).filter(|path| fs::metadata(path).is_ok_and(|m| m.is_file() && m.len() > max)).collect()
+    let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|e| e.path());
+    paths.filter(is_node_log).filter(|path| fs::metadata(path).is_ok_and(|m| m.is_file() && m.len() > bytes_max)).collect()
 }
 
-/// Moves the last `max` bytes of a log to `<name>.log.1` and replaces an older one. `writer`: the process that writes to the log, if any.
-fn rotate(path: &Path, max: u64, writer: Option<&Writer>) -> io::Result<()> {
-    let beside = |suffix: &str| PathBuf::from([path.as_os_str(), suffix.as_ref()].into_iter().collect::<std::ffi::OsString>());
-    let (old, moved) = (beside(".1"), beside(".1.new"));
+/// Moves the last `bytes_max` bytes of a log to `<name>.log.1` and replaces an older one. `writer`: the process that writes to the log, if any.
+fn rotate(path: &Path, bytes_max: u64, writer: Option<&LogWriter>) -> io::Result<()> {
+    let with_suffix = |suffix: &str| PathBuf::from([path.as_os_str(), suffix.as_ref()].into_iter().collect::<std::ffi::OsString>());
+    let (old, moved) = (with_suffix(".1"), with_suffix(".1.new"));
     fs::rename(path, &moved)?;
     if let Some(writer) = writer {
-        bring_back(writer)?;
-        let until = Instant::now() + TAKEN_WITHIN;
-        while elsewhere(writer) && Instant::now() < until {
+        recreate_log(writer)?;
+        let deadline = Instant::now() + SWITCH_TIMEOUT;
+        while is_log_moved(writer) && Instant::now() < deadline {
             std::thread::park_timeout(Duration::from_millis(1));
         }
     }
-    // If there is no room for a copy, the old log keeps its full size.
-    if fs::metadata(&moved)?.len() > max && copy_end(&moved, &old, max).is_ok() {
+    // If there is no disk space for a copy, the old log keeps its full size.
+    if fs::metadata(&moved)?.len() > bytes_max && copy_tail(&moved, &old, bytes_max).is_ok() {
         fs::remove_file(&moved)
     } else {
         fs::rename(&moved, &old)
     }
 }
 
-/// Copies the last `max` bytes of a log.
-fn copy_end(from: &Path, to: &Path, max: u64) -> io::Result<()> {
+/// Copies the last `bytes_max` bytes of a log.
+fn copy_tail(from: &Path, to: &Path, bytes_max: u64) -> io::Result<()> {
     let mut log = File::open(from)?;
     let meta = log.metadata()?;
-    log.seek(SeekFrom::Start(meta.len().saturating_sub(max)))?;
-    let mut kept = File::create(to)?;
-    kept.set_permissions(meta.permissions())?;
-    io::copy(&mut log, &mut kept).map(drop)
+    log.seek(SeekFrom::Start(meta.len().saturating_sub(bytes_max)))?;
+    let mut copy = File::create(to)?;
+    copy.set_permissions(meta.permissions())?;
+    io::copy(&mut log, &mut copy).map(drop)
 }
 
 #[cfg(test)]
@@ -100,21 +100,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_logs_over_the_bound_are_touched_and_the_old_file_is_bounded_too() {
+    fn rotates_only_oversized_logs_and_caps_the_old_file() {
         let dir = tempfile::tempdir().unwrap();
-        let at = |name: &str| dir.path().join(name);
+        let path_for = |name: &str| dir.path().join(name);
         for (name, bytes) in
             [("api@0.log", 99_999), ("gateway@0.log", 10), ("supervisor.log", 60_000), ("events.jsonl", 99_999), ("api@0.log.1", 99_999)]
         {
-            fs::write(at(name), "a".repeat(bytes) + "\n").unwrap();
+            fs::write(path_for(name), "a".repeat(bytes) + "\n").unwrap();
         }
-        let mut found = over(dir.path(), 50_000);
+        let mut found = oversized_logs(dir.path(), 50_000);
         found.sort();
-        assert_eq!(found, [at("api@0.log"), at("supervisor.log")]);
+        assert_eq!(found, [path_for("api@0.log"), path_for("supervisor.log")]);
         rotate(&found[0], 50_000, None).unwrap();
-        assert_eq!(fs::read_to_string(at("api@0.log.1")).unwrap(), "a".repeat(49_999) + "\n", "its end");
+        assert_eq!(fs::read_to_string(path_for("api@0.log.1")).unwrap(), "a".repeat(49_999) + "\n", "its end");
         rotate(&found[1], 70_000, None).unwrap();
-        assert_eq!(fs::metadata(at("supervisor.log.1")).unwrap().len(), 60_001);
-        assert!(over(dir.path(), 50_000).is_empty() && !at("api@0.log.1.new").exists());
+        assert_eq!(fs::metadata(path_for("supervisor.log.1")).unwrap().len(), 60_001);
+        assert!(oversized_logs(dir.path(), 50_000).is_empty() && !path_for("api@0.log.1.new").exists());
     }
 }

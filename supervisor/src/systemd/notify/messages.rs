@@ -2,42 +2,42 @@
 
 use std::time::{Duration, Instant};
 
-use wk_ctl::words::state_name;
+use wk_ctl::event_format::state_name;
 use wk_types::InstanceName;
 
 use crate::engine::Snapshot;
-use crate::table::{Overall, State};
+use crate::table::{NodeState, State};
 
-/// Pause between two status lines, and between two requests for time.
-const EVERY: Duration = Duration::from_secs(1);
+/// Interval between two status lines, and between two requests for time.
+const SEND_INTERVAL: Duration = Duration::from_secs(1);
 /// Sent when all required daemons are ready.
-const READY: &str = "READY=1\n";
+const READY_MESSAGE: &str = "READY=1\n";
 /// Additional time in each request.
-const MORE: Duration = Duration::from_secs(30);
+const TIMEOUT_EXTENSION: Duration = Duration::from_secs(30);
 
-/// Asks systemd to wait for at least [`MORE`] from now.
-pub(super) fn more_time() -> String {
-    format!("EXTEND_TIMEOUT_USEC={}\n", MORE.as_micros())
+/// Asks systemd to wait for at least [`TIMEOUT_EXTENSION`] from now.
+pub(super) fn extend_timeout_message() -> String {
+    format!("EXTEND_TIMEOUT_USEC={}\n", TIMEOUT_EXTENSION.as_micros())
 }
 
 /// State of the messages sent so far.
 #[derive(Debug, Default)]
-pub(super) struct Messages {
-    ready: bool,
+pub(super) struct NotifyState {
+    ready_sent: bool,
     stopping: bool,
     /// Whether `RELOADING=1` was sent, and no `READY=1` since then.
     reloading: bool,
     status: String,
-    spoken: Option<Instant>,
-    /// Whether a newer status waits because of [`EVERY`].
-    waiting: bool,
-    extended: Option<Instant>,
+    status_sent_at: Option<Instant>,
+    /// Whether a newer status waits because of [`SEND_INTERVAL`].
+    status_pending: bool,
+    extended_at: Option<Instant>,
     /// Instances and their states at the last request for more time.
-    seen: Vec<(InstanceName, u64, State)>,
-    under_way: bool,
+    last_states: Vec<(InstanceName, u64, State)>,
+    in_transition: bool,
 }
 
-impl Messages {
+impl NotifyState {
     /// Returns `STOPPING=1` on the first call only.
     pub(super) fn stopping(&mut self) -> Option<String> {
         (!std::mem::replace(&mut self.stopping, true)).then(|| "STOPPING=1\n".to_owned())
@@ -45,52 +45,52 @@ impl Messages {
 
     /// Returns `RELOADING=1`. Returns `None` during a stop and before the first `READY=1`, because the `READY=1` that ends a reload would
     /// wrongly say that clients are served.
-    pub(super) fn reloading(&mut self, at: u64) -> Option<String> {
-        self.reloading = self.ready && !self.stopping;
-        self.reloading.then(|| format!("RELOADING=1\nMONOTONIC_USEC={at}\n"))
+    pub(super) fn reloading(&mut self, monotonic_us: u64) -> Option<String> {
+        self.reloading = self.ready_sent && !self.stopping;
+        self.reloading.then(|| format!("RELOADING=1\nMONOTONIC_USEC={monotonic_us}\n"))
     }
 
     /// The `READY=1` that systemd expects after `RELOADING=1`.
     pub(super) fn reloaded(&mut self) -> Option<String> {
-        (std::mem::take(&mut self.reloading) && !self.stopping).then(|| READY.to_owned())
+        (std::mem::take(&mut self.reloading) && !self.stopping).then(|| READY_MESSAGE.to_owned())
     }
 
     /// Messages to send now.
-    pub(super) fn turn(&mut self, now: Instant, snapshot: &Snapshot, bounded: bool) -> Vec<String> {
+    pub(super) fn update(&mut self, now: Instant, snapshot: &Snapshot, has_deadline: bool) -> Vec<String> {
         let mut messages = Vec::new();
-        if snapshot.node.admitted && !self.stopping && !std::mem::replace(&mut self.ready, true) {
-            messages.push(READY.to_owned());
+        if snapshot.node.admitted && !self.stopping && !std::mem::replace(&mut self.ready_sent, true) {
+            messages.push(READY_MESSAGE.to_owned());
         }
-        self.under_way = self.stopping || !self.ready;
-        messages.extend(self.extend(now, snapshot, bounded));
-        let due = self.spoken.is_none_or(|at| now >= at + EVERY);
+        self.in_transition = self.stopping || !self.ready_sent;
+        messages.extend(self.extend_timeout(now, snapshot, has_deadline));
+        let due = self.status_sent_at.is_none_or(|at| now >= at + SEND_INTERVAL);
         let status = status(snapshot);
-        self.waiting = status != self.status;
-        if due && self.waiting {
-            self.waiting = false;
-            self.spoken = Some(now);
+        self.status_pending = status != self.status;
+        if due && self.status_pending {
+            self.status_pending = false;
+            self.status_sent_at = Some(now);
             self.status.clone_from(&status);
             messages.push(format!("STATUS={status}\n"));
         }
         messages
     }
 
-    /// When to call [`Self::turn`] again.
-    pub(super) fn next(&self) -> Option<Instant> {
-        let status = self.spoken.filter(|_| self.waiting).map(|at| at + EVERY);
-        let extension = self.extended.filter(|_| self.under_way).map(|at| at + EVERY);
+    /// When to call [`Self::update`] again.
+    pub(super) fn next_due(&self) -> Option<Instant> {
+        let status = self.status_sent_at.filter(|_| self.status_pending).map(|at| at + SEND_INTERVAL);
+        let extension = self.extended_at.filter(|_| self.in_transition).map(|at| at + SEND_INTERVAL);
         [status, extension].into_iter().flatten().min()
     }
 
     /// Requests more time while a start or stop makes progress, waits for other machines, or is limited by one of the supervisor's own deadlines.
-    fn extend(&mut self, now: Instant, snapshot: &Snapshot, bounded: bool) -> Option<String> {
-        if !self.under_way || self.extended.is_some_and(|at| now < at + EVERY) {
+    fn extend_timeout(&mut self, now: Instant, snapshot: &Snapshot, has_deadline: bool) -> Option<String> {
+        if !self.in_transition || self.extended_at.is_some_and(|at| now < at + SEND_INTERVAL) {
             return None;
         }
-        self.extended = Some(now);
-        let there: Vec<_> = snapshot.instances.iter().map(|i| (i.name, i.generation, i.state)).collect();
-        let moved = std::mem::replace(&mut self.seen, there) != self.seen;
-        (moved || bounded || snapshot.instances.iter().any(|i| i.waits)).then(more_time)
+        self.extended_at = Some(now);
+        let instances: Vec<_> = snapshot.instances.iter().map(|i| (i.name, i.generation, i.state)).collect();
+        let has_changed = std::mem::replace(&mut self.last_states, instances) != self.last_states;
+        (has_changed || has_deadline || snapshot.instances.iter().any(|i| i.waits_externally)).then(extend_timeout_message)
     }
 }
 
@@ -100,23 +100,23 @@ fn status(snapshot: &Snapshot) -> String {
     let ready = wanted.clone().filter(|i| i.state == State::Ready).count();
     let mut text = match snapshot.overall {
         // systemd calls the unit active while the supervisor runs, so `systemctl start` would do nothing.
-        Overall::Down => "down · `wkctl start` starts the daemons".to_owned(),
-        Overall::Stopping => "stopping".to_owned(),
+        NodeState::Down => "down · `wkctl start` starts the daemons".to_owned(),
+        NodeState::Stopping => "stopping".to_owned(),
         _ => format!("{ready}/{} ready", wanted.count()),
     };
-    let slow = |i: &&crate::table::InstanceView| !matches!(i.state, State::Ready | State::Down);
+    let is_pending = |i: &&crate::table::InstanceView| !matches!(i.state, State::Ready | State::Down);
     let waiting: Vec<String> = snapshot
         .instances
         .iter()
-        .filter(slow)
-        .map(|i| match i.up.as_secs() {
+        .filter(is_pending)
+        .map(|i| match i.uptime.as_secs() {
             0 => format!("{} ({})", i.name, state_name(i.state.into())),
-            up => format!("{} ({} {up} s)", i.name, state_name(i.state.into())),
+            uptime_s => format!("{} ({} {uptime_s} s)", i.name, state_name(i.state.into())),
         })
         .collect();
-    if let Some(first) = snapshot.instances.iter().find(|i| i.waits) {
+    if let Some(first) = snapshot.instances.iter().find(|i| i.waits_externally) {
         // All other daemons wait for this one.
-        text += &format!(" · {} {}", first.name, first.why);
+        text += &format!(" · {} {}", first.name, first.reason);
     } else if !waiting.is_empty() {
         text += &format!(" · waiting: {}", waiting.join(", "));
     }
@@ -133,7 +133,7 @@ fn status(snapshot: &Snapshot) -> String {
 /// Snapshot of a node that serves clients.
 #[cfg(test)]
 pub(super) fn ready() -> Snapshot {
-    tests::snapshot(true, Overall::Ready, Vec::new())
+    tests::snapshot(true, NodeState::Ready, Vec::new())
 }
 
 #[cfg(test)]
@@ -141,64 +141,64 @@ mod tests {
     use super::*;
     use crate::table::InstanceView;
 
-    fn view(name: &str, state: State, up: u64) -> InstanceView {
+    fn view(name: &str, state: State, uptime_s: u64) -> InstanceView {
         InstanceView {
             name: name.parse().unwrap(),
             state,
             pid: 1,
             generation: 1,
             incarnation: 1,
-            up: Duration::from_secs(up),
+            uptime: Duration::from_secs(uptime_s),
             restarts: 1,
             last_restart: None,
-            why: String::new(),
+            reason: String::new(),
             crash_loop: false,
             wanted: true,
             adopted: false,
             held: false,
-            last_end: None,
+            last_exit: None,
             crashes: 0,
             next_attempt: None,
-            waits: false,
-            means: wk_proto::lifecycle::v1::ActivateReply::default(),
+            waits_externally: false,
+            capabilities: wk_proto::lifecycle::v1::ActivateReply::default(),
         }
     }
 
-    pub(super) fn snapshot(admitted: bool, overall: Overall, instances: Vec<InstanceView>) -> Snapshot {
+    pub(super) fn snapshot(admitted: bool, overall: NodeState, instances: Vec<InstanceView>) -> Snapshot {
         let node = wk_proto::supervisor::v1::Snapshot { admitted, ..Default::default() };
         Snapshot { overall, instances, node, ..Snapshot::empty() }
     }
 
     #[test]
-    fn status_names_who_is_waited_for() {
-        let there = vec![view("cluster@0", State::Ready, 60), view("plugin-host@0", State::Starting, 12)];
-        let text = status(&snapshot(true, Overall::Degraded, there));
+    fn status_lists_pending_instances() {
+        let instances = vec![view("cluster@0", State::Ready, 60), view("plugin-host@0", State::Starting, 12)];
+        let text = status(&snapshot(true, NodeState::Degraded, instances));
         assert_eq!(text, "1/2 ready · waiting: plugin-host@0 (starting 12 s) · restarts 2");
-        let leaving = status(&snapshot(true, Overall::Stopping, vec![view("gateway@0", State::Draining, 0)]));
-        assert_eq!(leaving, "stopping · waiting: gateway@0 (draining) · restarts 1");
+        let stopping = status(&snapshot(true, NodeState::Stopping, vec![view("gateway@0", State::Draining, 0)]));
+        assert_eq!(stopping, "stopping · waiting: gateway@0 (draining) · restarts 1");
     }
 
     #[test]
-    fn a_start_that_waits_for_other_machines_goes_on_and_names_them() {
-        let (mut messages, start) = (Messages::default(), Instant::now());
-        let cluster = InstanceView { waits: true, why: "waits for node 2".into(), ..view("cluster@0", State::Starting, 90) };
-        let waiting = snapshot(false, Overall::Starting, vec![cluster, view("api@0", State::Waiting, 90)]);
-        messages.turn(start, &waiting, false);
+    fn external_wait_extends_timeout_and_shows_in_status() {
+        let (mut messages, start) = (NotifyState::default(), Instant::now());
+        let cluster = InstanceView { waits_externally: true, reason: "waits for node 2".into(), ..view("cluster@0", State::Starting, 90) };
+        let waiting = snapshot(false, NodeState::Starting, vec![cluster, view("api@0", State::Waiting, 90)]);
+        messages.update(start, &waiting, false);
         for hour in 1..9 {
-            let said = messages.turn(start + EVERY * 3_600 * hour, &waiting, false);
-            assert_eq!(said, [more_time()], "nothing changes, but systemd must keep waiting");
+            let sent = messages.update(start + SEND_INTERVAL * 3_600 * hour, &waiting, false);
+            assert_eq!(sent, [extend_timeout_message()], "nothing changes, but systemd must keep waiting");
         }
         assert_eq!(status(&waiting), "0/2 ready · cluster@0 waits for node 2 · restarts 2");
     }
 
     #[test]
-    fn a_reload_is_told_in_pairs_and_only_between_ready_and_stopping() {
-        let (mut messages, start) = (Messages::default(), Instant::now());
+    fn reload_is_paired_and_only_between_ready_and_stop() {
+        let (mut messages, start) = (NotifyState::default(), Instant::now());
         assert_eq!((messages.reloading(7), messages.reloaded()), (None, None), "a start is no reload, and nothing is ready yet");
-        messages.turn(start, &ready(), false);
+        messages.update(start, &ready(), false);
         assert_eq!(
             (messages.reloading(8), messages.reloaded()),
-            (Some("RELOADING=1\nMONOTONIC_USEC=8\n".to_owned()), Some(READY.to_owned()))
+            (Some("RELOADING=1\nMONOTONIC_USEC=8\n".to_owned()), Some(READY_MESSAGE.to_owned()))
         );
         assert_eq!(messages.reloaded(), None);
         messages.reloading(9);
@@ -207,32 +207,32 @@ mod tests {
     }
 
     #[test]
-    fn ready_is_said_once_and_a_status_a_second() {
-        let (mut messages, start) = (Messages::default(), Instant::now());
-        let starting = snapshot(false, Overall::Starting, vec![view("cluster@0", State::Starting, 0)]);
-        let ready = snapshot(true, Overall::Ready, vec![view("cluster@0", State::Ready, 0)]);
-        let first = messages.turn(start, &starting, true);
-        assert!(first.len() == 2 && first[0] == more_time() && first[1].starts_with("STATUS="), "{first:?}");
-        assert_eq!(messages.turn(start, &ready, false), [READY]);
-        assert_eq!(messages.next(), Some(start + EVERY), "the newer status waits");
-        assert_eq!(messages.turn(start + EVERY, &ready, false), ["STATUS=1/1 ready · restarts 1\n"]);
-        assert_eq!(messages.turn(start + EVERY * 2, &ready, false), [""; 0]);
-        assert_eq!(messages.next(), None);
+    fn ready_is_sent_once_and_status_is_rate_limited() {
+        let (mut messages, start) = (NotifyState::default(), Instant::now());
+        let starting = snapshot(false, NodeState::Starting, vec![view("cluster@0", State::Starting, 0)]);
+        let ready = snapshot(true, NodeState::Ready, vec![view("cluster@0", State::Ready, 0)]);
+        let first = messages.update(start, &starting, true);
+        assert!(first.len() == 2 && first[0] == extend_timeout_message() && first[1].starts_with("STATUS="), "{first:?}");
+        assert_eq!(messages.update(start, &ready, false), [READY_MESSAGE]);
+        assert_eq!(messages.next_due(), Some(start + SEND_INTERVAL), "the newer status waits");
+        assert_eq!(messages.update(start + SEND_INTERVAL, &ready, false), ["STATUS=1/1 ready · restarts 1\n"]);
+        assert_eq!(messages.update(start + SEND_INTERVAL * 2, &ready, false), [""; 0]);
+        assert_eq!(messages.next_due(), None);
     }
 
     #[test]
-    fn more_time_only_with_progress_or_a_deadline_of_ours() {
-        let (mut messages, start) = (Messages::default(), Instant::now());
-        let stuck = snapshot(false, Overall::Starting, vec![view("cluster@0", State::Starting, 0)]);
-        let extends = |messages: Vec<String>| messages.contains(&more_time());
-        assert!(extends(messages.turn(start, &stuck, false)), "the first look is progress");
-        assert!(!extends(messages.turn(start + EVERY, &stuck, false)));
-        assert!(extends(messages.turn(start + EVERY * 2, &stuck, true)));
-        let moved = snapshot(false, Overall::Starting, vec![view("cluster@0", State::Ready, 0)]);
-        assert!(extends(messages.turn(start + EVERY * 3, &moved, false)));
-        let ready = snapshot(true, Overall::Ready, vec![view("cluster@0", State::Ready, 0)]);
-        assert!(!extends(messages.turn(start + EVERY * 4, &ready, true)), "nothing is under way");
+    fn timeout_is_extended_only_on_progress_or_deadline() {
+        let (mut messages, start) = (NotifyState::default(), Instant::now());
+        let stuck = snapshot(false, NodeState::Starting, vec![view("cluster@0", State::Starting, 0)]);
+        let extends = |messages: Vec<String>| messages.contains(&extend_timeout_message());
+        assert!(extends(messages.update(start, &stuck, false)), "the first look is progress");
+        assert!(!extends(messages.update(start + SEND_INTERVAL, &stuck, false)));
+        assert!(extends(messages.update(start + SEND_INTERVAL * 2, &stuck, true)));
+        let has_changed = snapshot(false, NodeState::Starting, vec![view("cluster@0", State::Ready, 0)]);
+        assert!(extends(messages.update(start + SEND_INTERVAL * 3, &has_changed, false)));
+        let ready = snapshot(true, NodeState::Ready, vec![view("cluster@0", State::Ready, 0)]);
+        assert!(!extends(messages.update(start + SEND_INTERVAL * 4, &ready, true)), "nothing is under way");
         assert_eq!(messages.stopping(), Some("STOPPING=1\n".to_owned()));
-        assert!(extends(messages.turn(start + EVERY * 5, &ready, true)));
+        assert!(extends(messages.update(start + SEND_INTERVAL * 5, &ready, true)));
     }
 }

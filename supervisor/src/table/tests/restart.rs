@@ -2,60 +2,60 @@
 
 use super::*;
 
-fn restart(world: &mut World, names: &[&str], flags: Flags) -> Result<u64, Refusal> {
-    world.stopped.clear();
-    world.activated.clear();
-    world.begin(Kind::Restart, names, flags)
+fn restart(sim: &mut Simulation, names: &[&str], flags: Flags) -> Result<u64, Refusal> {
+    sim.stopped.clear();
+    sim.activated.clear();
+    sim.begin(OpKind::Restart, names, flags)
 }
 
-fn generation(world: &World, name: InstanceName) -> u64 {
-    world.table.view(world.now, name).unwrap().generation
+fn generation(sim: &Simulation, name: InstanceName) -> u64 {
+    sim.table.view(sim.now, name).unwrap().generation
 }
 
 #[test]
-fn with_cascade_those_that_need_it_go_first_and_come_back_behind_it() {
-    let mut world = World::new();
-    world.start();
-    restart(&mut world, &["worker.channel"], Flags { cascade: true, ..Flags::default() }).unwrap();
-    let channel = at(CHANNEL);
-    let push = at(Daemon::Worker(Pool::Push));
-    let plugins = at(Daemon::PluginHost);
-    assert_eq!(world.stopped, [plugins, push, channel]);
-    assert_eq!(world.activated, [channel, push, plugins]);
-    assert_eq!((world.last().code(), world.table.overall()), (0, Overall::Ready));
-    assert_eq!(generation(&world, at(Daemon::Cluster)), 1, "nobody else was touched");
+fn cascade_stops_dependents_first_and_starts_them_last() {
+    let mut sim = Simulation::new();
+    sim.start();
+    restart(&mut sim, &["worker.channel"], Flags { cascade: true, ..Flags::default() }).unwrap();
+    let channel = slot0(CHANNEL);
+    let push = slot0(Daemon::Worker(Pool::Push));
+    let plugins = slot0(Daemon::PluginHost);
+    assert_eq!(sim.stopped, [plugins, push, channel]);
+    assert_eq!(sim.activated, [channel, push, plugins]);
+    assert_eq!((sim.last_result().code(), sim.table.node_state()), (0, NodeState::Ready));
+    assert_eq!(generation(&sim, slot0(Daemon::Cluster)), 1, "nobody else was touched");
     // No other daemon is restarted if only one of several slots is named, or without `--cascade`.
-    world.begin(Kind::Scale(CHANNEL, 2), &[], Flags::default()).unwrap();
+    sim.begin(OpKind::Scale(CHANNEL, 2), &[], Flags::default()).unwrap();
     for (name, flags) in [("worker.channel@1", Flags { cascade: true, ..Flags::default() }), ("worker.channel", Flags::default())] {
-        restart(&mut world, &[name], flags).unwrap();
-        assert!(world.last().code() == 0 && world.stopped.iter().all(|n| n.daemon == CHANNEL), "{:?}", world.stopped);
+        restart(&mut sim, &[name], flags).unwrap();
+        assert!(sim.last_result().code() == 0 && sim.stopped.iter().all(|n| n.daemon == CHANNEL), "{:?}", sim.stopped);
     }
-    let refused = world.table.plan(&Request::new(Kind::Stop, vec!["cluster".into()]), &plan::Experience::default());
+    let refused = sim.table.plan(&Request::new(OpKind::Stop, vec!["cluster".into()]), &plan::StartEstimates::default());
     assert_eq!(refused.unwrap_err().code(), 64);
 }
 
 #[test]
-fn a_hurried_restart_waits_a_second_or_not_at_all() {
+fn fast_and_now_shorten_the_restart() {
     for (flags, ms) in [(Flags { fast: true, ..Flags::default() }, 1_000), (Flags { now: true, ..Flags::default() }, 0)] {
         for cascade in [false, true] {
-            let mut world = World::new();
-            world.start();
-            let api = at(Daemon::Api);
-            world.deaf.push(api);
-            restart(&mut world, &["api"], Flags { cascade, ..flags.clone() }).unwrap();
-            world.pass(ms);
-            assert_eq!((generation(&world, api), world.last().code()), (2, 0), "{flags:?}");
+            let mut sim = Simulation::new();
+            sim.start();
+            let api = slot0(Daemon::Api);
+            sim.ignore_sigterm.push(api);
+            restart(&mut sim, &["api"], Flags { cascade, ..flags.clone() }).unwrap();
+            sim.advance_ms(ms);
+            assert_eq!((generation(&sim, api), sim.last_result().code()), (2, 0), "{flags:?}");
         }
     }
 }
 
 #[test]
-fn a_plan_names_what_comes_up_again() {
-    let mut world = World::new();
-    world.start();
-    let asked = Flags { names: vec!["worker.push".into()], cascade: true, ..Flags::default() };
-    let request = Request { kind: Kind::Restart, asked };
-    let plan = world.table.plan(&request, &plan::Experience::default()).unwrap();
+fn cascade_plan_lists_stops_and_starts() {
+    let mut sim = Simulation::new();
+    sim.start();
+    let params = Flags { names: vec!["worker.push".into()], cascade: true, ..Flags::default() };
+    let request = Request { kind: OpKind::Restart, params };
+    let plan = sim.table.plan(&request, &plan::StartEstimates::default()).unwrap();
     let actions: Vec<&str> = plan.steps.iter().map(|s| s.action.as_str()).collect();
     assert_eq!(
         actions,

@@ -1,6 +1,6 @@
 //! Tests rolling restarts with `--surge`. There are never fewer ready instances than configured, and the added slots are always removed.
 
-use super::super::plan::Experience;
+use super::super::plan::StartEstimates;
 use super::*;
 
 fn channel(slot: u16) -> InstanceName {
@@ -12,16 +12,16 @@ fn surge(count: u32) -> Flags {
 }
 
 /// A ready node with this many slots of the channel pool.
-fn ready(slots: u16) -> World {
-    let mut world = World::new();
-    world.start();
-    world.begin(Kind::Scale(CHANNEL, slots), &[], Flags::default()).unwrap();
-    world
+fn ready_node(slots: u16) -> Simulation {
+    let mut sim = Simulation::new();
+    sim.start();
+    sim.begin(OpKind::Scale(CHANNEL, slots), &[], Flags::default()).unwrap();
+    sim
 }
 
-impl World {
+impl Simulation {
     fn roll(&mut self, names: &[&str], count: u32) {
-        self.begin(Kind::Roll, names, surge(count)).unwrap();
+        self.begin(OpKind::Roll, names, surge(count)).unwrap();
     }
 
     /// Generations of the channel pool, by slot.
@@ -30,185 +30,185 @@ impl World {
     }
 
     /// Checks that nothing is left of the added slots.
-    fn settled(&self, slots: u16) {
-        assert_eq!((self.table.slots(CHANNEL), self.table.share(CHANNEL), self.table.in_use(CHANNEL)), (slots, slots, slots));
+    fn assert_settled(&self, slots: u16) {
+        assert_eq!((self.table.slots(CHANNEL), self.table.owner_count(CHANNEL), self.table.active_slots(CHANNEL)), (slots, slots, slots));
         assert_eq!(self.generations().len(), usize::from(slots), "{:?}", self.live);
     }
 }
 
 #[test]
-fn adds_proves_replaces_and_takes_away() {
-    let mut world = ready(2);
-    world.roll(&["worker.channel"], 1);
-    assert_eq!((world.generations(), world.table.share(CHANNEL)), (vec![1, 1, 1], 3), "the added one has its share");
-    assert!(world.table.overridden().get(&CHANNEL).is_none_or(|slots| *slots == 2), "it is not saved as an override");
-    world.pass(1_900);
-    assert_eq!(world.generations(), [1, 1, 1], "it is not proved yet");
-    world.pass(200);
-    assert_eq!(world.generations(), [2, 1, 1]);
-    world.pass(2_000);
-    assert_eq!(world.generations(), [2, 2, 1]);
-    world.pass(2_000);
-    assert_eq!((world.last().code(), world.last().message.as_str()), (0, "rolled 2"));
-    assert_eq!(world.generations(), [2, 2]);
-    world.settled(2);
+fn surge_adds_verifies_replaces_and_removes() {
+    let mut sim = ready_node(2);
+    sim.roll(&["worker.channel"], 1);
+    assert_eq!((sim.generations(), sim.table.owner_count(CHANNEL)), (vec![1, 1, 1], 3), "the added one has its share");
+    assert!(sim.table.slot_overrides().get(&CHANNEL).is_none_or(|slots| *slots == 2), "it is not saved as an override");
+    sim.advance_ms(1_900);
+    assert_eq!(sim.generations(), [1, 1, 1], "it is not proved yet");
+    sim.advance_ms(200);
+    assert_eq!(sim.generations(), [2, 1, 1]);
+    sim.advance_ms(2_000);
+    assert_eq!(sim.generations(), [2, 2, 1]);
+    sim.advance_ms(2_000);
+    assert_eq!((sim.last_result().code(), sim.last_result().message.as_str()), (0, "rolled 2"));
+    assert_eq!(sim.generations(), [2, 2]);
+    sim.assert_settled(2);
 }
 
 #[test]
-fn pools_are_lifted_one_after_the_other_and_as_many_are_replaced_as_were_added() {
-    let mut world = ready(4);
-    world.roll(&["worker"], 2);
-    let pools = |world: &World| -> Vec<usize> {
-        let of = |daemon: Daemon| world.live.keys().filter(|n| n.daemon == daemon).count();
-        [Pool::User, Pool::Channel, Pool::Push].map(|p| of(Daemon::Worker(p))).to_vec()
+fn pools_surge_in_turn_with_batch_size_of_surge() {
+    let mut sim = ready_node(4);
+    sim.roll(&["worker"], 2);
+    let pools = |sim: &Simulation| -> Vec<usize> {
+        let count_live = |daemon: Daemon| sim.live.keys().filter(|n| n.daemon == daemon).count();
+        [Pool::User, Pool::Channel, Pool::Push].map(|p| count_live(Daemon::Worker(p))).to_vec()
     };
-    assert_eq!(pools(&world), [3, 4, 1]);
-    world.pass(4_100);
-    assert_eq!(pools(&world), [1, 6, 1]);
-    world.pass(2_000);
-    assert_eq!(world.generations(), [2, 2, 1, 1, 1, 1]);
-    world.pass(20_000);
-    assert_eq!((world.last().code(), world.last().message.as_str()), (0, "rolled 6"));
-    assert_eq!(pools(&world), [1, 4, 1]);
-    world.settled(4);
+    assert_eq!(pools(&sim), [3, 4, 1]);
+    sim.advance_ms(4_100);
+    assert_eq!(pools(&sim), [1, 6, 1]);
+    sim.advance_ms(2_000);
+    assert_eq!(sim.generations(), [2, 2, 1, 1, 1, 1]);
+    sim.advance_ms(20_000);
+    assert_eq!((sim.last_result().code(), sim.last_result().message.as_str()), (0, "rolled 6"));
+    assert_eq!(pools(&sim), [1, 4, 1]);
+    sim.assert_settled(4);
 }
 
 #[test]
-fn a_bad_new_one_is_found_before_anybody_is_replaced() {
-    let mut world = ready(2);
-    world.missing.push(CHANNEL);
-    world.roll(&["worker.channel"], 1);
-    assert_eq!(world.last().code(), 8);
-    let message = &world.last().message;
+fn failed_surge_slot_stops_roll_before_any_replacement() {
+    let mut sim = ready_node(2);
+    sim.missing_binaries.push(CHANNEL);
+    sim.roll(&["worker.channel"], 1);
+    assert_eq!(sim.last_result().code(), 8);
+    let message = &sim.last_result().message;
     assert!(message.contains("worker.channel@2 failed: cannot execute"), "{message}");
     assert!(message.contains("to go on: wkctl roll worker.channel@0 worker.channel@1 --surge 1"), "{message}");
     assert!(message.ends_with("the added worker.channel@2 is removed"), "{message}");
-    assert_eq!(world.generations(), [1, 1]);
-    world.settled(2);
-    world.missing.clear();
-    world.roll(&["worker.channel"], 1);
-    assert_eq!(world.live[&channel(2)], 2, "its generation numbers continue");
-    world.pass(10_000);
-    assert_eq!((world.last().code(), world.generations()), (0, vec![2, 2]));
-    world.settled(2);
+    assert_eq!(sim.generations(), [1, 1]);
+    sim.assert_settled(2);
+    sim.missing_binaries.clear();
+    sim.roll(&["worker.channel"], 1);
+    assert_eq!(sim.live[&channel(2)], 2, "its generation numbers continue");
+    sim.advance_ms(10_000);
+    assert_eq!((sim.last_result().code(), sim.generations()), (0, vec![2, 2]));
+    sim.assert_settled(2);
 }
 
 #[test]
-fn a_bad_one_in_the_middle_ends_it_and_the_added_one_stays_until_its_share_can_go_back() {
-    let mut world = ready(2);
-    world.roll(&["worker.channel"], 1);
-    world.pass(2_100);
-    world.missing.push(CHANNEL);
-    world.fact(channel(0), Fact::Exited(Exit::Code(3)));
-    assert_eq!(world.last().code(), 8);
-    let message = &world.last().message;
+fn failure_mid_roll_keeps_surge_slot_until_buckets_return() {
+    let mut sim = ready_node(2);
+    sim.roll(&["worker.channel"], 1);
+    sim.advance_ms(2_100);
+    sim.missing_binaries.push(CHANNEL);
+    sim.send_event(channel(0), ProcessEvent::Exited(Exit::Code(3)));
+    assert_eq!(sim.last_result().code(), 8);
+    let message = &sim.last_result().message;
     assert!(message.contains("wkctl roll worker.channel@0 worker.channel@1 --surge 1"), "{message}");
     assert!(
         message.ends_with("the added worker.channel@2 is removed after its work has moved back, which needs all of worker.channel ready")
     );
-    assert_eq!((world.state(channel(0)), world.state(channel(2))), (State::Failed, State::Ready));
-    world.missing.clear();
-    world.begin(Kind::Start, &["worker.channel"], Flags::default()).unwrap();
-    world.settled(2);
+    assert_eq!((sim.state(channel(0)), sim.state(channel(2))), (State::Failed, State::Ready));
+    sim.missing_binaries.clear();
+    sim.begin(OpKind::Start, &["worker.channel"], Flags::default()).unwrap();
+    sim.assert_settled(2);
 }
 
 #[test]
-fn goes_on_with_what_is_not_ready() {
-    let mut world = ready(2);
-    world.fact(channel(1), Fact::Exited(Exit::Code(78)));
-    assert_eq!(world.state(channel(1)), State::Failed);
-    world.roll(&["worker.channel"], 1);
-    assert_eq!((world.state(channel(1)), world.live[&channel(0)]), (State::Ready, 1), "a failed one is replaced before slots are added");
-    world.pass(2_100);
-    assert!(world.live.contains_key(&channel(2)));
-    world.pass(5_000);
-    assert_eq!((world.last().code(), world.generations()), (0, vec![2, 2]));
-    world.settled(2);
+fn unready_instances_are_replaced_first() {
+    let mut sim = ready_node(2);
+    sim.send_event(channel(1), ProcessEvent::Exited(Exit::Code(78)));
+    assert_eq!(sim.state(channel(1)), State::Failed);
+    sim.roll(&["worker.channel"], 1);
+    assert_eq!((sim.state(channel(1)), sim.live[&channel(0)]), (State::Ready, 1), "a failed one is replaced before slots are added");
+    sim.advance_ms(2_100);
+    assert!(sim.live.contains_key(&channel(2)));
+    sim.advance_ms(5_000);
+    assert_eq!((sim.last_result().code(), sim.generations()), (0, vec![2, 2]));
+    sim.assert_settled(2);
 }
 
 #[test]
-fn a_scale_in_the_middle_converges() {
+fn scale_during_surge_converges() {
     for slots in [1, 4] {
-        let mut world = ready(2);
-        world.roll(&["worker.channel"], 1);
-        world.pass(2_100);
-        world.begin(Kind::Scale(CHANNEL, slots), &[], Flags::default()).unwrap();
-        world.pass(20_000);
-        assert_eq!((world.ended.len(), world.last().code()), (4, 0), "{:?}", world.ended);
-        world.settled(slots);
-        assert_eq!(world.live[&channel(0)], 2, "{slots}");
+        let mut sim = ready_node(2);
+        sim.roll(&["worker.channel"], 1);
+        sim.advance_ms(2_100);
+        sim.begin(OpKind::Scale(CHANNEL, slots), &[], Flags::default()).unwrap();
+        sim.advance_ms(20_000);
+        assert_eq!((sim.results.len(), sim.last_result().code()), (4, 0), "{:?}", sim.results);
+        sim.assert_settled(slots);
+        assert_eq!(sim.live[&channel(0)], 2, "{slots}");
     }
 }
 
 #[test]
-fn whatever_ends_the_roll_ends_the_added_slots() {
-    for end in 0..3 {
-        let mut world = ready(2);
-        world.roll(&["worker.channel"], 1);
-        world.pass(2_100);
-        match end {
-            0 => drop(world.table.cancel(world.now, world.table.ops()[0].id(), "a test").unwrap()),
-            1 => drop(world.begin(Kind::Stop, &[], Flags::default()).unwrap()),
-            _ => drop(world.begin(Kind::Stop, &["worker.user"], Flags { force_alone: true, ..Flags::default() }).unwrap()),
+fn surge_slots_are_removed_however_the_roll_ends() {
+    for scenario in 0..3 {
+        let mut sim = ready_node(2);
+        sim.roll(&["worker.channel"], 1);
+        sim.advance_ms(2_100);
+        match scenario {
+            0 => drop(sim.table.cancel(sim.now, sim.table.ops()[0].id(), "a test").unwrap()),
+            1 => drop(sim.begin(OpKind::Stop, &[], Flags::default()).unwrap()),
+            _ => drop(sim.begin(OpKind::Stop, &["worker.user"], Flags { force_alone: true, ..Flags::default() }).unwrap()),
         }
-        world.turn();
-        world.pass(10_000);
-        match end {
-            0 => assert_eq!(world.ended.iter().rev().map(|e| e.code()).next(), Some(7)),
-            1 => assert!(world.table.is_down() && world.live.is_empty()),
-            _ => assert_eq!(world.last().message, "rolled 2", "a stop of another pool does not affect it"),
+        sim.tick();
+        sim.advance_ms(10_000);
+        match scenario {
+            0 => assert_eq!(sim.results.iter().rev().map(|e| e.code()).next(), Some(7)),
+            1 => assert!(sim.table.is_down() && sim.live.is_empty()),
+            _ => assert_eq!(sim.last_result().message, "rolled 2", "a stop of another pool does not affect it"),
         }
-        if end != 1 {
-            world.settled(2);
+        if scenario != 1 {
+            sim.assert_settled(2);
         }
     }
 }
 
 #[test]
-fn a_successor_takes_the_added_slot_away() {
-    let mut world = ready(2);
-    world.roll(&["worker.channel"], 1);
-    world.pass(2_100);
-    let desired = world.table.desired();
-    let mut next = Table::new(Spec::standard(Duration::from_secs(60)), BTreeMap::new(), desired.epoch, 7);
-    next.inherit(desired, &BTreeMap::new());
-    assert_eq!((next.slots(CHANNEL), next.in_use(CHANNEL), next.share(CHANNEL)), (2, 2, 3));
-    assert_eq!(next.overridden().get(&CHANNEL), Some(&2), "only what was there before");
-    let live: Vec<Instance> = world.table.instances().cloned().collect();
+fn next_supervisor_removes_surge_slot() {
+    let mut sim = ready_node(2);
+    sim.roll(&["worker.channel"], 1);
+    sim.advance_ms(2_100);
+    let desired = sim.table.desired_state();
+    let mut next = ProcessTable::new(NodeSpec::standard(Duration::from_secs(60)), BTreeMap::new(), desired.epoch, 7);
+    next.restore(desired, &BTreeMap::new());
+    assert_eq!((next.slots(CHANNEL), next.active_slots(CHANNEL), next.owner_count(CHANNEL)), (2, 2, 3));
+    assert_eq!(next.slot_overrides().get(&CHANNEL), Some(&2), "only what was there before");
+    let live: Vec<Instance> = sim.table.instances().cloned().collect();
     for instance in live {
-        next.adopt(world.now, instance, true, false);
+        next.adopt(sim.now, instance, true, false);
     }
-    world.table = next;
-    for name in world.live.keys().copied().collect::<Vec<_>>() {
-        world.fact(name, Fact::Serving(true));
+    sim.table = next;
+    for name in sim.live.keys().copied().collect::<Vec<_>>() {
+        sim.send_event(name, ProcessEvent::Serving(true));
     }
-    world.pass(5_000);
-    world.settled(2);
+    sim.advance_ms(5_000);
+    sim.assert_settled(2);
 }
 
 #[test]
-fn what_cannot_run_twice_is_refused_with_a_reason() {
-    let mut world = ready(2);
-    let mut refused = |names: &[&str], flags: Flags, part: &str| {
-        let refusal = world.begin(Kind::Roll, names, flags).unwrap_err();
+fn invalid_surge_is_refused_with_reason() {
+    let mut sim = ready_node(2);
+    let mut assert_refused = |names: &[&str], flags: Flags, part: &str| {
+        let refusal = sim.begin(OpKind::Roll, names, flags).unwrap_err();
         assert!(refusal.code() == 64 && refusal.message.contains(part), "{refusal}");
     };
     for (name, part) in [("cluster", "its data"), ("gateway", "its ports"), ("api", "its ports"), ("plugin-host", "each plugin")] {
-        refused(&[name], surge(1), part);
+        assert_refused(&[name], surge(1), part);
     }
-    refused(&[], surge(1), "cluster cannot run twice");
-    refused(&["worker"], surge(63), "64 at most");
-    refused(&["worker"], Flags { max_unavailable: 2, ..surge(1) }, "--max-unavailable 2 is more than --surge 1");
-    world.table.hold(&["worker.channel@1".into()]).unwrap();
-    let refusal = world.begin(Kind::Roll, &["worker.channel@0"], surge(1)).unwrap_err();
+    assert_refused(&[], surge(1), "cluster cannot run twice");
+    assert_refused(&["worker"], surge(63), "64 at most");
+    assert_refused(&["worker"], Flags { max_unavailable: 2, ..surge(1) }, "--max-unavailable 2 is more than --surge 1");
+    sim.table.hold(&["worker.channel@1".into()]).unwrap();
+    let refusal = sim.begin(OpKind::Roll, &["worker.channel@0"], surge(1)).unwrap_err();
     assert!(refusal.message.contains("`wkctl unhold worker.channel@1` first"), "{refusal}");
 }
 
 #[test]
-fn the_plan_is_what_happens() {
-    let world = ready(2);
-    let request = Request { kind: Kind::Roll, asked: Flags { names: vec!["worker.channel".into()], ..surge(1) } };
-    let plan = world.table.plan(&request, &Experience::default()).unwrap();
+fn plan_lists_surge_steps() {
+    let sim = ready_node(2);
+    let request = Request { kind: OpKind::Roll, params: Flags { names: vec!["worker.channel".into()], ..surge(1) } };
+    let plan = sim.table.plan(&request, &StartEstimates::default()).unwrap();
     let steps: Vec<(&str, &str)> = plan.steps.iter().map(|s| (s.action.as_str(), s.because.as_str())).collect();
     let expected = [
         ("add worker.channel@2", "first"),
@@ -226,27 +226,27 @@ proptest! {
     /// Under random crashes, scales and cancels, a roll with added slots never leaves fewer ready instances than configured. The table
     /// asserts this before each replacement. The roll also ends, and all added slots are removed.
     #[test]
-    fn capacity_is_kept_and_nothing_is_left(slots in 1u16..4, count in 1u32..3, steps in prop::collection::vec((0u8..7, 0u16..5, 1u16..4), 1..40)) {
-        let mut world = ready(slots);
-        for (what, slot, size) in steps {
-            match what {
-                0 => world.fact(channel(slot), Fact::Exited(Exit::Signal { signal: 9, core: false })),
-                1 => drop(world.begin(Kind::Scale(CHANNEL, size), &[], Flags::default())),
+    fn capacity_is_kept_and_surge_slots_are_removed(slots in 1u16..4, count in 1u32..3, steps in prop::collection::vec((0u8..7, 0u16..5, 1u16..4), 1..40)) {
+        let mut sim = ready_node(slots);
+        for (action, slot, size) in steps {
+            match action {
+                0 => sim.send_event(channel(slot), ProcessEvent::Exited(Exit::Signal { signal: 9, core: false })),
+                1 => drop(sim.begin(OpKind::Scale(CHANNEL, size), &[], Flags::default())),
                 2 => {
-                    drop(world.table.cancel(world.now, world.table.ops().first().map_or(0, Op::id), "a test"));
-                    world.turn();
+                    drop(sim.table.cancel(sim.now, sim.table.ops().first().map_or(0, Op::id), "a test"));
+                    sim.tick();
                 }
-                3 => drop(world.begin(Kind::Roll, &["worker.channel"], surge(count))),
-                4 => world.behind.push(channel(slot)),
-                5 => world.behind.clear(),
-                _ => world.pass(500 * u64::from(size)),
+                3 => drop(sim.begin(OpKind::Roll, &["worker.channel"], surge(count))),
+                4 => sim.never_ack.push(channel(slot)),
+                5 => sim.never_ack.clear(),
+                _ => sim.advance_ms(500 * u64::from(size)),
             }
         }
-        world.behind.clear();
-        world.meet();
-        world.pass(1_000_000);
-        prop_assert_eq!(unended(&world), 0);
-        world.settled(world.table.slots(CHANNEL));
-        prop_assert_eq!(world.table.overall(), Overall::Ready);
+        sim.never_ack.clear();
+        sim.ack_epochs();
+        sim.advance_ms(1_000_000);
+        prop_assert_eq!(pending_op_count(&sim), 0);
+        sim.assert_settled(sim.table.slots(CHANNEL));
+        prop_assert_eq!(sim.table.node_state(), NodeState::Ready);
     }
 }

@@ -5,10 +5,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tonic::Request;
 use wk_business::actions::Action;
-use wk_business::ledger::Ledger;
-use wk_journal::dead::Letters;
-use wk_journal::{Failure, Trouble};
-use wk_link::record::{Message, Stored, encode_message, encode_row};
+use wk_business::audit_log::AuditLog;
+use wk_journal::dead_letters::DeadLetterStore;
+use wk_journal::{Failure, FailureKind};
+use wk_link::record::{Message, StoredMessage, encode_message, encode_row};
 use wk_proto::api::v1 as pb;
 use wk_proto::api::v1::webhooks_server::Webhooks as _;
 use wk_proto::cluster::v1 as cluster;
@@ -17,15 +17,15 @@ use wk_rpc::CallError;
 
 use super::{EndpointService, Endpoints};
 
-/// An endpoint with prepared answers. After the last one it accepts everything.
+/// An endpoint with prepared responses. After the last one it accepts everything.
 #[derive(Default)]
-struct Backend {
-    answers: Mutex<VecDeque<Trouble>>,
-    seen: Mutex<Vec<(String, String, bool)>>,
+struct FakeEndpoints {
+    failures: Mutex<VecDeque<FailureKind>>,
+    received: Mutex<Vec<(String, String, bool)>>,
 }
 
 #[tonic::async_trait]
-impl Endpoints for Backend {
+impl Endpoints for FakeEndpoints {
     fn names(&self) -> Vec<String> {
         vec!["crm".into(), "default".into()]
     }
@@ -34,12 +34,12 @@ impl Endpoints for Backend {
         Ok(self.names().into_iter().map(|name| pb::Endpoint { name, ..Default::default() }).collect())
     }
 
-    async fn send(&self, _: &str, event: &str, body: Bytes, agent: bool) -> Result<(), Failure> {
-        let answer = self.answers.lock().pop_front();
-        if let Some(trouble) = answer {
-            return Err(Failure { trouble, reason: format!("{trouble:?}"), retry_after: None });
+    async fn send(&self, _: &str, event: &str, body: Bytes, for_agent: bool) -> Result<(), Failure> {
+        let next_failure = self.failures.lock().pop_front();
+        if let Some(kind) = next_failure {
+            return Err(Failure { kind, reason: format!("{kind:?}"), retry_after: None });
         }
-        self.seen.lock().push((event.into(), String::from_utf8_lossy(&body).into_owned(), agent));
+        self.received.lock().push((event.into(), String::from_utf8_lossy(&body).into_owned(), for_agent));
         Ok(())
     }
 
@@ -58,33 +58,33 @@ impl Endpoints for Backend {
 
 /// Dead letters in memory, and a channel that has only the message with sequence 7.
 #[derive(Default)]
-struct Shelf {
-    letters: Mutex<BTreeMap<(u64, u64), cluster::DeadLetter>>,
+struct FakeDeadLetterStore {
+    dead_letters: Mutex<BTreeMap<(u64, u64), cluster::DeadLetter>>,
 }
 
 #[tonic::async_trait]
-impl Letters for Shelf {
+impl DeadLetterStore for FakeDeadLetterStore {
     async fn read(&self, request: cluster::DeadRequest) -> Result<cluster::DeadReply, CallError> {
-        let letters = self.letters.lock();
+        let dead_letters = self.dead_letters.lock();
         let after = request.after.map_or((0, 0), |key| (key.time_ms, key.number));
-        let behind: Vec<_> = letters.iter().filter(|(key, _)| **key > after).map(|(_, letter)| letter.clone()).collect();
+        let remaining: Vec<_> = dead_letters.iter().filter(|(key, _)| **key > after).map(|(_, dead_letter)| dead_letter.clone()).collect();
         let limit = usize::try_from(request.limit).unwrap();
-        let count = if request.endpoint == "crm" { letters.len() as u64 } else { 0 };
-        Ok(cluster::DeadReply { more: behind.len() > limit, letters: behind.into_iter().take(limit).collect(), count, bytes: 0 })
+        let count = if request.endpoint == "crm" { dead_letters.len() as u64 } else { 0 };
+        Ok(cluster::DeadReply { more: remaining.len() > limit, letters: remaining.into_iter().take(limit).collect(), count, bytes: 0 })
     }
 
-    async fn put(&self, letters: Vec<cluster::DeadLetter>) -> Result<(), CallError> {
-        let place = |letter: &cluster::DeadLetter| letter.key.as_ref().map_or((0, 0), |key| (key.time_ms, key.number));
-        self.letters.lock().extend(letters.into_iter().map(|letter| (place(&letter), letter)));
+    async fn put(&self, dead_letters: Vec<cluster::DeadLetter>) -> Result<(), CallError> {
+        let key_of = |dead_letter: &cluster::DeadLetter| dead_letter.key.as_ref().map_or((0, 0), |key| (key.time_ms, key.number));
+        self.dead_letters.lock().extend(dead_letters.into_iter().map(|dead_letter| (key_of(&dead_letter), dead_letter)));
         Ok(())
     }
 
     async fn remove(&self, keys: &[cluster::DeadKey]) -> Result<(), CallError> {
-        self.letters.lock().retain(|place, _| !keys.iter().any(|key| (key.time_ms, key.number) == *place));
+        self.dead_letters.lock().retain(|stored_key, _| !keys.iter().any(|key| (key.time_ms, key.number) == *stored_key));
         Ok(())
     }
 
-    async fn find(&self, request: cluster::FindRequest) -> Result<cluster::FindReply, CallError> {
+    async fn find_messages(&self, request: cluster::FindRequest) -> Result<cluster::FindReply, CallError> {
         let message = Message {
             message_id: 70,
             flags: 2,
@@ -99,106 +99,112 @@ impl Letters for Shelf {
         };
         let mut records = bytes::BytesMut::new();
         if request.seqs == [7] {
-            Stored::encode_from_row(&mut records, 7, &encode_row(1_700_000_000, &encode_message(&message)));
+            StoredMessage::encode_from_row(&mut records, 7, &encode_row(1_700_000_000, &encode_message(&message)));
         }
         Ok(cluster::FindReply { records: records.freeze(), ..Default::default() })
     }
 }
 
-fn letter(time_ms: u64, what: What) -> cluster::DeadLetter {
+fn dead_letter(time_ms: u64, content: What) -> cluster::DeadLetter {
     let key = Some(cluster::DeadKey { endpoint: "crm".into(), time_ms, number: 0 });
-    cluster::DeadLetter { key, event: "msg.notify".into(), reason: "400".into(), attempts: 5, given_up_ms: 1, what: Some(what) }
+    cluster::DeadLetter { key, event: "msg.notify".into(), reason: "400".into(), attempts: 5, given_up_ms: 1, what: Some(content) }
 }
 
-fn message(seq: u32) -> What {
+fn message_at(seq: u32) -> What {
     What::Message(cluster::Position { channel: Some(cluster::ChannelRef { id: "g".into(), r#type: 2 }), seq })
 }
 
-async fn operators(letters: Vec<cluster::DeadLetter>) -> (EndpointService, Arc<Backend>, Arc<Shelf>) {
-    let backend = Arc::<Backend>::default();
-    let shelf = Arc::<Shelf>::default();
-    let operators = EndpointService::default();
-    assert_eq!(operators.list(Request::new(pb::ListRequest {})).await.unwrap_err().code(), tonic::Code::Unavailable);
-    shelf.put(letters).await.unwrap();
-    operators.ready(backend.clone(), shelf.clone());
-    (operators, backend, shelf)
+async fn start_service(dead_letters: Vec<cluster::DeadLetter>) -> (EndpointService, Arc<FakeEndpoints>, Arc<FakeDeadLetterStore>) {
+    let backend = Arc::<FakeEndpoints>::default();
+    let store = Arc::<FakeDeadLetterStore>::default();
+    let service = EndpointService::default();
+    assert_eq!(service.list(Request::new(pb::ListRequest {})).await.unwrap_err().code(), tonic::Code::Unavailable);
+    store.put(dead_letters).await.unwrap();
+    service.init(backend.clone(), store.clone());
+    (service, backend, store)
 }
 
-async fn retry(operators: &EndpointService, after: Option<cluster::DeadKey>) -> pb::RetryDeadReply {
-    operators.retry_dead(Request::new(pb::RetryDeadRequest { name: "crm".into(), after })).await.unwrap().into_inner()
+async fn retry(service: &EndpointService, after: Option<cluster::DeadKey>) -> pb::RetryDeadReply {
+    service.retry_dead(Request::new(pb::RetryDeadRequest { name: "crm".into(), after })).await.unwrap().into_inner()
 }
 
 #[tokio::test]
-async fn letters_that_are_taken_are_dead_no_more() {
-    let passed = What::Passed(cluster::Passed { group: 0, after: 1, upto: 9, messages: 3, until_ms: 9 });
-    let letters = vec![letter(1, message(7)), letter(2, message(6)), letter(3, What::Body(b"{}".to_vec())), letter(4, passed)];
-    let (operators, backend, shelf) = operators(letters).await;
-    let reply = retry(&operators, None).await;
+async fn accepted_dead_letters_are_removed() {
+    let skipped_range = What::Passed(cluster::Passed { group: 0, after: 1, upto: 9, messages: 3, until_ms: 9 });
+    let dead_letters = vec![
+        dead_letter(1, message_at(7)),
+        dead_letter(2, message_at(6)),
+        dead_letter(3, What::Body(b"{}".to_vec())),
+        dead_letter(4, skipped_range),
+    ];
+    let (service, backend, store) = start_service(dead_letters).await;
+    let reply = retry(&service, None).await;
     assert_eq!((reply.taken, reply.gone, reply.refused, reply.next, reply.down), (2, 1, 1, None, false), "{}", reply.error);
-    let seen = backend.seen.lock().clone();
-    assert!(seen[0].1.starts_with("[{") && seen[0].1.contains(r#""message_seq":7"#), "{seen:?}");
-    assert_eq!(seen[1], ("msg.notify".into(), "{}".into(), false));
-    assert_eq!(shelf.letters.lock().keys().copied().collect::<Vec<_>>(), [(4, 0)], "a range cannot be sent");
+    let received = backend.received.lock().clone();
+    assert!(received[0].1.starts_with("[{") && received[0].1.contains(r#""message_seq":7"#), "{received:?}");
+    assert_eq!(received[1], ("msg.notify".into(), "{}".into(), false));
+    assert_eq!(store.dead_letters.lock().keys().copied().collect::<Vec<_>>(), [(4, 0)], "a range cannot be sent");
     let forget = pb::ForgetDeadRequest { name: "crm".into(), upto: None };
-    assert_eq!(operators.forget_dead(Request::new(forget)).await.unwrap().into_inner().letters, 1);
-    assert!(shelf.letters.lock().is_empty());
+    assert_eq!(service.forget_dead(Request::new(forget)).await.unwrap().into_inner().letters, 1);
+    assert!(store.dead_letters.lock().is_empty());
 }
 
 #[tokio::test]
-async fn orders_of_wkctl_stand_in_the_ledger() {
-    let (folder, (operators, ..)) = (tempfile::tempdir().unwrap(), operators(vec![letter(1, message(7))]).await);
-    let ledger = Ledger::of(folder.path(), |_| String::new());
-    let called = operators.clone().noted(ledger.clone());
+async fn wkctl_actions_are_recorded_in_the_audit_log() {
+    let (folder, (service, ..)) = (tempfile::tempdir().unwrap(), start_service(vec![dead_letter(1, message_at(7))]).await);
+    let audit_log = AuditLog::open(folder.path(), |_| String::new());
+    let audited = service.clone().with_audit_log(audit_log.clone());
     let name = || "crm".to_owned();
-    for operators in [called, operators] {
-        operators.skip(Request::new(pb::SkipRequest { name: name() })).await.unwrap();
-        operators.replay(Request::new(pb::ReplayRequest { name: name(), from_ms: 60_000 })).await.unwrap();
-        operators.forget_dead(Request::new(pb::ForgetDeadRequest { name: name(), upto: None })).await.unwrap();
-        assert!(operators.skip(Request::new(pb::SkipRequest { name: "cmr".into() })).await.is_err());
+    for service in [audited, service] {
+        service.skip(Request::new(pb::SkipRequest { name: name() })).await.unwrap();
+        service.replay(Request::new(pb::ReplayRequest { name: name(), from_ms: 60_000 })).await.unwrap();
+        service.forget_dead(Request::new(pb::ForgetDeadRequest { name: name(), upto: None })).await.unwrap();
+        assert!(service.skip(Request::new(pb::SkipRequest { name: "cmr".into() })).await.is_err());
     }
-    let told: Vec<_> = ledger.read(|_| true, i64::MAX, 9).into_iter().map(|entry| (entry.who, entry.action, entry.result)).collect();
+    let entries: Vec<_> = audit_log.read(|_| true, i64::MAX, 9).into_iter().map(|entry| (entry.who, entry.action, entry.result)).collect();
     let webhook = || "crm".into();
     let entry = |action, result: &str| ("wkctl".to_owned(), Some(action), result.to_owned());
-    let wanted = [
+    let expected = [
         entry(Action::ForgetWebhook { webhook: webhook() }, "1 dead letters"),
         entry(Action::ReplayWebhook { webhook: webhook() }, "from 1970-01-01T00:01:00Z"),
         entry(Action::SkipWebhook { webhook: webhook() }, "0 passed over"),
     ];
-    assert_eq!(told, wanted, "the manager's pages record their own actions");
+    assert_eq!(entries, expected, "the manager's pages record their own actions");
 }
 
 #[tokio::test]
-async fn a_refused_letter_stays_and_a_dead_endpoint_ends_the_attempt() {
+async fn retry_keeps_refused_letters_and_stops_when_down() {
     let body = || What::Body(b"{}".to_vec());
-    let (operators, backend, shelf) = operators((1..=4).map(|time_ms| letter(time_ms, body())).collect()).await;
-    backend.answers.lock().extend([Trouble::Refused, Trouble::Away]);
-    let reply = retry(&operators, None).await;
-    assert_eq!((reply.taken, reply.refused, reply.down, reply.error.as_str()), (0, 1, true, "Away"));
-    let attempts: Vec<_> = shelf.letters.lock().values().map(|letter| (letter.attempts, letter.reason.clone())).collect();
+    let (service, backend, store) = start_service((1..=4).map(|time_ms| dead_letter(time_ms, body())).collect()).await;
+    backend.failures.lock().extend([FailureKind::Refused, FailureKind::Unavailable]);
+    let reply = retry(&service, None).await;
+    assert_eq!((reply.taken, reply.refused, reply.down, reply.error.as_str()), (0, 1, true, "Unavailable"));
+    let attempts: Vec<_> =
+        store.dead_letters.lock().values().map(|dead_letter| (dead_letter.attempts, dead_letter.reason.clone())).collect();
     assert_eq!(attempts[..2], [(6, "Refused".into()), (5, "400".into())]);
-    assert_eq!((retry(&operators, None).await.taken, shelf.letters.lock().len()), (4, 0));
+    assert_eq!((retry(&service, None).await.taken, store.dead_letters.lock().len()), (4, 0));
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_letters_are_sent_in_several_calls() {
-    let count = u64::from(wk_journal::limits::DEAD_PAGE) + 5;
-    let (operators, backend, shelf) = operators((1..=count).map(|at| letter(at, What::Body(Vec::new()))).collect()).await;
-    backend.answers.lock().push_back(Trouble::Refused);
-    let first = retry(&operators, None).await;
+async fn retry_pages_through_many_dead_letters() {
+    let count = u64::from(wk_journal::limits::DEAD_LETTER_PAGE_SIZE) + 5;
+    let (service, backend, store) = start_service((1..=count).map(|time_ms| dead_letter(time_ms, What::Body(Vec::new()))).collect()).await;
+    backend.failures.lock().push_back(FailureKind::Refused);
+    let first = retry(&service, None).await;
     assert!(first.next.is_some());
-    let second = retry(&operators, first.next).await;
+    let second = retry(&service, first.next).await;
     assert_eq!((second.taken, second.next), (5, None), "the refused one is not tried twice");
-    assert_eq!(shelf.letters.lock().len(), 1);
+    assert_eq!(store.dead_letters.lock().len(), 1);
 }
 
 #[tokio::test]
-async fn an_unknown_name_is_answered_with_the_known_ones() {
-    let (operators, backend, _) = operators(vec![letter(1, message(7))]).await;
-    let test = |name: &str| operators.test(Request::new(pb::TestRequest { name: name.into() }));
+async fn unknown_endpoint_error_lists_configured_names() {
+    let (service, backend, _) = start_service(vec![dead_letter(1, message_at(7))]).await;
+    let test = |name: &str| service.test(Request::new(pb::TestRequest { name: name.into() }));
     let unknown = test("cmr").await.unwrap_err();
     assert_eq!((unknown.code(), unknown.message()), (tonic::Code::NotFound, r#"there is no webhook "cmr"; there are crm, default"#));
     assert!(test("crm").await.unwrap().into_inner().taken);
-    assert_eq!(backend.seen.lock()[0], ("msg.notify".into(), "[]".into(), false));
-    let listed = operators.list(Request::new(pb::ListRequest {})).await.unwrap().into_inner().endpoints;
+    assert_eq!(backend.received.lock()[0], ("msg.notify".into(), "[]".into(), false));
+    let listed = service.list(Request::new(pb::ListRequest {})).await.unwrap().into_inner().endpoints;
     assert_eq!(listed.iter().map(|endpoint| endpoint.dead).collect::<Vec<_>>(), [1, 0]);
 }

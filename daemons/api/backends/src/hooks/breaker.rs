@@ -6,54 +6,54 @@ use tokio::time::Instant;
 
 /// After this many failed requests in a row, the breaker opens: the hook counts as down. Source: `docs/protocol/webhooks.md` §7.
 const FAILURES_MAX: u32 = 20;
-/// While the hook counts as down, one message is sent to it at this interval, as a test.
-const TEST_EVERY: Duration = Duration::from_secs(5);
+/// While the hook counts as down, one message is sent to it at this interval, as a probe.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Number of waiting messages that may be asked about now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum May {
+pub(super) enum Admission {
     /// All messages.
     All,
-    /// One message, which tests the hook.
-    One,
+    /// One message, which probes the hook.
+    Probe,
     /// No message.
-    Nothing,
+    Reject,
 }
 
 /// Counts failed requests.
 #[derive(Debug, Default)]
 pub(super) struct Breaker {
     failures: u32,
-    test_at: Option<Instant>,
+    next_probe_at: Option<Instant>,
 }
 
 impl Breaker {
     /// Call this before each request.
-    pub(super) fn may_ask(&mut self, now: Instant) -> May {
-        match self.test_at {
-            None => May::All,
+    pub(super) fn admit(&mut self, now: Instant) -> Admission {
+        match self.next_probe_at {
+            None => Admission::All,
             Some(at) if at <= now => {
-                self.test_at = Some(now + TEST_EVERY);
-                May::One
+                self.next_probe_at = Some(now + PROBE_INTERVAL);
+                Admission::Probe
             }
-            Some(_) => May::Nothing,
+            Some(_) => Admission::Reject,
         }
     }
 
     /// Records a successful request. Returns true if this closes the breaker.
-    pub(super) fn answered(&mut self) -> bool {
+    pub(super) fn record_success(&mut self) -> bool {
         self.failures = 0;
-        self.test_at.take().is_some()
+        self.next_probe_at.take().is_some()
     }
 
     /// Records a failed request. Returns true if this opens the breaker.
-    pub(super) fn failed(&mut self, now: Instant) -> bool {
+    pub(super) fn record_failure(&mut self, now: Instant) -> bool {
         self.failures = self.failures.saturating_add(1);
-        let gives_up = self.failures >= FAILURES_MAX && self.test_at.is_none();
-        if gives_up {
-            self.test_at = Some(now + TEST_EVERY);
+        let should_open = self.failures >= FAILURES_MAX && self.next_probe_at.is_none();
+        if should_open {
+            self.next_probe_at = Some(now + PROBE_INTERVAL);
         }
-        gives_up
+        should_open
     }
 }
 
@@ -62,21 +62,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hook_that_is_away_is_tested_now_and_then() {
+    fn open_breaker_probes_periodically_until_a_success() {
         let (mut breaker, start) = (Breaker::default(), Instant::now());
         for _ in 1..FAILURES_MAX {
-            assert!(!breaker.failed(start));
+            assert!(!breaker.record_failure(start));
         }
         // One success in between resets the count.
-        assert!(!breaker.answered());
-        assert_eq!((0..FAILURES_MAX).filter(|_| breaker.failed(start)).count(), 1);
-        assert!(!breaker.failed(start), "a request that was already in flight does not open the breaker again");
-        assert_eq!(breaker.may_ask(start), May::Nothing);
-        let later = start + TEST_EVERY;
-        assert_eq!([breaker.may_ask(later), breaker.may_ask(later)], [May::One, May::Nothing]);
-        assert!(!breaker.failed(later));
-        assert_eq!(breaker.may_ask(later + TEST_EVERY), May::One);
-        assert!(breaker.answered());
-        assert_eq!(breaker.may_ask(later), May::All);
+        assert!(!breaker.record_success());
+        assert_eq!((0..FAILURES_MAX).filter(|_| breaker.record_failure(start)).count(), 1);
+        assert!(!breaker.record_failure(start), "a request that was already in flight does not open the breaker again");
+        assert_eq!(breaker.admit(start), Admission::Reject);
+        let later = start + PROBE_INTERVAL;
+        assert_eq!([breaker.admit(later), breaker.admit(later)], [Admission::Probe, Admission::Reject]);
+        assert!(!breaker.record_failure(later));
+        assert_eq!(breaker.admit(later + PROBE_INTERVAL), Admission::Probe);
+        assert!(breaker.record_success());
+        assert_eq!(breaker.admit(later), Admission::All);
     }
 }

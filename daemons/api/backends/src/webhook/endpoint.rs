@@ -11,15 +11,15 @@ use tokio::time::Instant;
 use wk_business::config;
 use wk_business::metrics::ApiMetrics;
 use wk_config::events::DEFAULT_ENDPOINT;
-use wk_journal::{Failure, Trouble};
+use wk_journal::{Failure, FailureKind};
 use wk_proto::api::v1::Delivery;
 use wk_rpc::clock::unix_ms;
 
-use super::sender::{self, Post, Sender, SenderError};
-use crate::limits::{DELIVERIES_KEPT, WEBHOOK_GONE_AFTER};
+use super::sender::{self, Sender, SenderError, WebhookRequest};
+use crate::limits::{DELIVERY_HISTORY_MAX, WEBHOOK_GONE_THRESHOLD};
 
 /// A request counts as recent for this long. Otherwise an endpoint with few events would show refusals from long ago. Unit: ms.
-const RECENT_MS: u64 = 300_000;
+const RECENT_WINDOW_MS: u64 = 300_000;
 
 /// A backend that receives events.
 pub struct Endpoint {
@@ -31,9 +31,9 @@ pub struct Endpoint {
     /// Latest requests, newest first.
     deliveries: Mutex<VecDeque<Delivery>>,
     /// Counts how often the endpoint's notices were skipped.
-    skips: watch::Sender<u64>,
+    skip_signal: watch::Sender<u64>,
     /// Hashes of the different requests that were answered with 410 since the last accepted one.
-    gone: Mutex<HashSet<u64>>,
+    gone_body_hashes: Mutex<HashSet<u64>>,
 }
 
 /// Result of the latest requests.
@@ -45,7 +45,8 @@ pub struct Health {
     /// Error text of the last request. Empty if the request was accepted.
     pub error: String,
     /// The endpoint did not answer: it cannot be reached, or is too slow.
-    pub away: bool,
+    #[serde(rename = "away")]
+    pub is_unreachable: bool,
     /// Last error of an event that is refused while others are accepted. Empty: there is none.
     pub refusal: String,
 }
@@ -62,20 +63,20 @@ impl Endpoint {
     /// # Errors
     /// [`SenderError::Client`].
     pub fn open(settings: &config::Endpoint, metrics: &ApiMetrics) -> Result<Arc<Self>, SenderError> {
-        Ok(Self::over(sender::open(settings)?, settings.clone(), metrics.clone()))
+        Ok(Self::with_sender(sender::open(settings)?, settings.clone(), metrics.clone()))
     }
 
     /// Creates an endpoint with this client.
-    pub(super) fn over(sender: Arc<dyn Sender>, settings: config::Endpoint, metrics: ApiMetrics) -> Arc<Self> {
-        let deliveries = Mutex::new(VecDeque::with_capacity(DELIVERIES_KEPT));
+    pub(super) fn with_sender(sender: Arc<dyn Sender>, settings: config::Endpoint, metrics: ApiMetrics) -> Arc<Self> {
+        let deliveries = Mutex::new(VecDeque::with_capacity(DELIVERY_HISTORY_MAX));
         Arc::new(Self {
             settings,
             sender,
             metrics,
             health: Mutex::default(),
             deliveries,
-            skips: watch::Sender::new(0),
-            gone: Mutex::default(),
+            skip_signal: watch::Sender::new(0),
+            gone_body_hashes: Mutex::default(),
         })
     }
 
@@ -85,111 +86,111 @@ impl Endpoint {
 
     /// Whether the endpoint has answered several different requests with 410, which means that it wants no more events. Such an endpoint gets no
     /// events until an operator has tested it. A single 410 may be about one event only.
-    fn has_left(&self) -> bool {
-        self.gone.lock().len() >= WEBHOOK_GONE_AFTER
+    fn is_gone(&self) -> bool {
+        self.gone_body_hashes.lock().len() >= WEBHOOK_GONE_THRESHOLD
     }
 
     /// Sends one request, without retries.
     ///
     /// # Errors
     /// [`Failure`].
-    pub async fn send(&self, post: &Post<'_>) -> Result<(), Failure> {
-        if self.has_left() {
+    pub async fn send(&self, request: &WebhookRequest<'_>) -> Result<(), Failure> {
+        if self.is_gone() {
             let reason = format!(
                 "backend answered 410, which means that it wants nothing more; `wkctl webhook test {}` goes on when it is taken",
                 self.name()
             );
-            self.failed(&reason, false);
-            return Err(Failure { trouble: Trouble::Away, reason, retry_after: None });
+            self.record_failure(&reason, false);
+            return Err(Failure { kind: FailureKind::Unavailable, reason, retry_after: None });
         }
-        self.ask(post).await
+        self.force_send(request).await
     }
 
-    /// Sends one request for an operator, even after answers of 410. If the endpoint accepts it, normal delivery resumes.
+    /// Sends one request for an operator, even after responses of 410. If the endpoint accepts it, normal delivery resumes.
     ///
     /// # Errors
     /// [`Failure`].
-    pub async fn ask(&self, post: &Post<'_>) -> Result<(), Failure> {
-        let (at_ms, began) = (now_ms(), Instant::now());
-        let mut away = false;
-        let sent = self.sender.send(post).await.map_err(|err| {
-            away = err.is_silence();
+    pub async fn force_send(&self, request: &WebhookRequest<'_>) -> Result<(), Failure> {
+        let (at_ms, started) = (now_ms(), Instant::now());
+        let mut is_unreachable = false;
+        let result = self.sender.send(request).await.map_err(|err| {
+            is_unreachable = err.is_unreachable();
             // COMPAT: the original treats 410 like all other failures.
             if matches!(err, SenderError::Status(410)) && self.name() != DEFAULT_ENDPOINT {
                 let mut hasher = DefaultHasher::new();
-                post.body.hash(&mut hasher);
-                self.gone.lock().insert(hasher.finish());
+                request.body.hash(&mut hasher);
+                self.gone_body_hashes.lock().insert(hasher.finish());
             }
             let failure = Failure::from(err);
-            if self.has_left() { Failure { trouble: Trouble::Away, ..failure } } else { failure }
+            if self.is_gone() { Failure { kind: FailureKind::Unavailable, ..failure } } else { failure }
         });
-        self.remember(Delivery {
+        self.record_delivery(Delivery {
             at_ms,
-            event: post.event.to_owned(),
-            bytes: u64::try_from(post.body.len()).unwrap_or(u64::MAX),
-            took_ms: u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX),
-            error: sent.as_ref().err().map(|failure| failure.reason.clone()).unwrap_or_default(),
-            again: post.replay.is_some(),
+            event: request.event.to_owned(),
+            bytes: u64::try_from(request.body.len()).unwrap_or(u64::MAX),
+            took_ms: u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX),
+            error: result.as_ref().err().map(|failure| failure.reason.clone()).unwrap_or_default(),
+            again: request.replay_id.is_some(),
         });
-        match &sent {
+        match &result {
             Ok(()) => {
-                self.gone.lock().clear();
+                self.gone_body_hashes.lock().clear();
                 let mut health = self.health.lock();
                 // Keep the refusal, because its event still waits. If this request was about that event, clear it.
-                let refusal = if post.apart { String::new() } else { std::mem::take(&mut health.refusal) };
+                let refusal = if request.isolated { String::new() } else { std::mem::take(&mut health.refusal) };
                 *health = Health { refusal, ..Health::default() };
             }
             Err(failure) => {
                 self.metrics.webhook_failures.inc();
                 let mut health = self.health.lock();
-                if post.apart && health.failing_since_ms == 0 {
+                if request.isolated && health.failing_since_ms == 0 {
                     health.refusal.clone_from(&failure.reason);
                 } else {
                     drop(health);
-                    self.failed(&failure.reason, away);
+                    self.record_failure(&failure.reason, is_unreachable);
                 }
             }
         }
-        sent
+        result
     }
 
-    fn failed(&self, reason: &str, away: bool) {
+    fn record_failure(&self, reason: &str, is_unreachable: bool) {
         let mut health = self.health.lock();
         if health.failing_since_ms == 0 {
             health.failing_since_ms = now_ms();
         }
         reason.clone_into(&mut health.error);
-        health.away = away;
+        health.is_unreachable = is_unreachable;
     }
 
     /// Clears the refusal after its event has become a dead letter.
-    pub(super) fn forget_refusal(&self) {
+    pub(super) fn clear_refusal(&self) {
         self.health.lock().refusal.clear();
     }
 
     /// Restores the health that the previous process saved, unless this process has newer results.
-    pub(super) fn resume(&self, before: Health) {
-        let is_new = self.deliveries.lock().is_empty();
+    pub(super) fn restore_health(&self, previous: Health) {
+        let has_no_deliveries = self.deliveries.lock().is_empty();
         let mut health = self.health.lock();
         if health.failing_since_ms > 0 {
-            health.failing_since_ms = health.failing_since_ms.min(before.failing_since_ms);
-        } else if is_new {
-            *health = before;
+            health.failing_since_ms = health.failing_since_ms.min(previous.failing_since_ms);
+        } else if has_no_deliveries {
+            *health = previous;
         }
     }
 
     /// Returns the number of recent requests, how many of them failed, and the latest error.
-    pub(super) fn recent(&self) -> (u32, u32, String) {
-        let (deliveries, since_ms) = (self.deliveries.lock(), now_ms().saturating_sub(RECENT_MS));
+    pub(super) fn recent_stats(&self) -> (u32, u32, String) {
+        let (deliveries, since_ms) = (self.deliveries.lock(), now_ms().saturating_sub(RECENT_WINDOW_MS));
         let recent = || deliveries.iter().filter(|delivery| delivery.at_ms >= since_ms);
         let refused = || recent().filter(|delivery| !delivery.error.is_empty());
-        let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
-        (count(recent().count()), count(refused().count()), refused().next().map(|last| last.error.clone()).unwrap_or_default())
+        let to_u32 = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
+        (to_u32(recent().count()), to_u32(refused().count()), refused().next().map(|last| last.error.clone()).unwrap_or_default())
     }
 
-    fn remember(&self, delivery: Delivery) {
+    fn record_delivery(&self, delivery: Delivery) {
         let mut deliveries = self.deliveries.lock();
-        deliveries.truncate(DELIVERIES_KEPT - 1);
+        deliveries.truncate(DELIVERY_HISTORY_MAX - 1);
         deliveries.push_front(delivery);
     }
 
@@ -200,12 +201,12 @@ impl Endpoint {
 
     /// Drops the notices in memory. Those in the spool are already removed.
     pub(super) fn skip_notices(&self) {
-        self.skips.send_modify(|skips| *skips += 1);
+        self.skip_signal.send_modify(|skip_signal| *skip_signal += 1);
     }
 
     /// Notifies of calls to [`Self::skip_notices`].
-    pub(super) fn skips(&self) -> watch::Receiver<u64> {
-        self.skips.subscribe()
+    pub(super) fn skip_signal(&self) -> watch::Receiver<u64> {
+        self.skip_signal.subscribe()
     }
 
     /// Returns the result of the latest requests.

@@ -12,17 +12,18 @@ use tokio::time::timeout;
 use tonic::Code;
 use wk_business::config::{Address, Endpoint};
 use wk_config::events::DEFAULT_ENDPOINT;
-use wk_journal::{Failure, Trouble};
+use wk_journal::{Failure, FailureKind};
 use wk_rpc::clock::unix_ms;
 
 use super::grpc::GrpcSender;
 use super::signature::Signer;
 use crate::limits::{
-    WEBHOOK_ANSWER_PAUSE, WEBHOOK_DIAL_TIMEOUT, WEBHOOK_IDLE_PER_HOST, WEBHOOK_IDLE_TIMEOUT, WEBHOOK_REDIRECTS_MAX, WEBHOOK_TOTAL_TIMEOUT,
+    WEBHOOK_BODY_READ_TIMEOUT, WEBHOOK_DIAL_TIMEOUT, WEBHOOK_IDLE_PER_HOST, WEBHOOK_IDLE_TIMEOUT, WEBHOOK_REDIRECTS_MAX,
+    WEBHOOK_TOTAL_TIMEOUT,
 };
 
-/// An answer is read up to this size, so that its connection can be reused. Longer answers close the connection. Unit: bytes.
-const ANSWER_BYTES_MAX: usize = 64 << 10;
+/// A response is read up to this size, so that its connection can be reused. Longer responses close the connection. Unit: bytes.
+const RESPONSE_DRAIN_BYTES_MAX: usize = 64 << 10;
 
 /// Sent because firewalls refuse requests without a user agent.
 const USER_AGENT: &str = concat!("WuKongIM/", env!("CARGO_PKG_VERSION"));
@@ -37,25 +38,25 @@ pub enum SenderError {
     #[error("http")]
     Http(#[source] reqwest::Error),
     #[error("no answer within {} s", .0.as_secs())]
-    Late(Duration),
+    Timeout(Duration),
     /// The backend answered with a status that is not a success.
     #[error("backend answered {status}{hint}", status = .0, hint = if (201..300).contains(.0) { ": only 200 counts" } else { "" })]
     Status(u16),
     /// The backend, or a proxy in front of it, is busy or down.
     #[error("backend answered {status}")]
     Busy {
-        /// Status of the answer.
+        /// Status of the response.
         status: u16,
         /// Pause that the backend asks for.
         retry_after: Option<Duration>,
     },
     /// A redirect that would drop the body, or one redirect too many.
-    #[error("backend answered {status} and names {to:?}: configure the address that takes the POST itself")]
-    Moved {
-        /// Status of the answer.
+    #[error("backend answered {status} and names {location:?}: configure the address that takes the POST itself")]
+    Redirected {
+        /// Status of the response.
         status: u16,
         /// Target of the redirect.
-        to: String,
+        location: String,
     },
     /// The gRPC call failed.
     #[error("gRPC: {code:?}{colon}{detail}", colon = if detail.is_empty() { "" } else { ": " })]
@@ -65,80 +66,82 @@ pub enum SenderError {
         /// Error text of the backend.
         detail: String,
         /// True: the backend, or a proxy in front of it, sent this status. False: the connection failed.
-        is_answer: bool,
+        is_remote_status: bool,
     },
     /// The backend answered with a status that is not a success.
     #[error("backend answered that it failed")]
     Refused,
-    /// The connection broke during the answer. The backend may have crashed while handling the request.
+    /// The connection broke during the response. The backend may have crashed while handling the request.
     #[error("backend answered {0} and broke off")]
-    Broken(u16),
+    TruncatedResponse(u16),
 }
 
 impl SenderError {
-    /// Whether there was no answer, neither from the backend nor from a proxy in front of it.
-    pub fn is_silence(&self) -> bool {
-        matches!(self, Self::Client(_) | Self::Http(_) | Self::Late(_) | Self::Grpc { code: Code::Unavailable, .. })
+    /// Whether there was no response, neither from the backend nor from a proxy in front of it.
+    pub fn is_unreachable(&self) -> bool {
+        matches!(self, Self::Client(_) | Self::Http(_) | Self::Timeout(_) | Self::Grpc { code: Code::Unavailable, .. })
     }
 
     /// Returns what the error means for the messages (`docs/protocol/webhooks.md` §8).
-    fn trouble(&self) -> Trouble {
+    fn failure_kind(&self) -> FailureKind {
         match self {
-            Self::Client(_) | Self::Busy { status: 429, .. } | Self::Busy { retry_after: Some(_), .. } => Trouble::Away,
-            Self::Http(err) if err.is_connect() => Trouble::Away,
-            Self::Status(413) => Trouble::TooLarge,
+            Self::Client(_) | Self::Busy { status: 429, .. } | Self::Busy { retry_after: Some(_), .. } => FailureKind::Unavailable,
+            Self::Http(err) if err.is_connect() => FailureKind::Unavailable,
+            Self::Status(413) => FailureKind::TooLarge,
             // The network, a proxy or the backend may handle a smaller body in time.
-            Self::Late(_) | Self::Busy { status: 408 | 504, .. } => Trouble::TooMuch,
-            Self::Status(400..=500) | Self::Refused => Trouble::Refused,
-            Self::Grpc { code, is_answer, .. } => grpc_trouble(*code, *is_answer),
+            Self::Timeout(_) | Self::Busy { status: 408 | 504, .. } => FailureKind::Overloaded,
+            Self::Status(400..=500) | Self::Refused => FailureKind::Refused,
+            Self::Grpc { code, is_remote_status, .. } => grpc_failure_kind(*code, *is_remote_status),
             // A broken connection, or a 502 of a proxy, may mean that this body crashes the backend.
-            Self::Http(_) | Self::Busy { .. } | Self::Status(_) | Self::Moved { .. } | Self::Broken(_) => Trouble::Unclear,
+            Self::Http(_) | Self::Busy { .. } | Self::Status(_) | Self::Redirected { .. } | Self::TruncatedResponse(_) => {
+                FailureKind::UnknownOutcome
+            }
         }
     }
 }
 
 /// COMPAT: gRPC servers return `ResourceExhausted` both when they are busy and when a message exceeds their limit (4 MiB by default).
-fn grpc_trouble(code: Code, is_answer: bool) -> Trouble {
+fn grpc_failure_kind(code: Code, is_remote_status: bool) -> FailureKind {
     match code {
-        Code::ResourceExhausted | Code::DeadlineExceeded => Trouble::TooMuch,
-        Code::Unavailable if !is_answer => Trouble::Away,
-        Code::Unavailable | Code::Cancelled | Code::Aborted => Trouble::Unclear,
-        _ if is_answer => Trouble::Refused,
-        _ => Trouble::Unclear,
+        Code::ResourceExhausted | Code::DeadlineExceeded => FailureKind::Overloaded,
+        Code::Unavailable if !is_remote_status => FailureKind::Unavailable,
+        Code::Unavailable | Code::Cancelled | Code::Aborted => FailureKind::UnknownOutcome,
+        _ if is_remote_status => FailureKind::Refused,
+        _ => FailureKind::UnknownOutcome,
     }
 }
 
 impl From<SenderError> for Failure {
     fn from(err: SenderError) -> Self {
-        let trouble = err.trouble();
+        let kind = err.failure_kind();
         let retry_after = if let SenderError::Busy { retry_after, .. } = err { retry_after } else { None };
         // The last cause is the most precise one: "Connection refused".
         let cause = std::iter::successors(std::error::Error::source(&err), |cause| cause.source()).last();
         let cause = cause.map(|cause| format!(": {cause}")).unwrap_or_default();
-        Self { trouble, reason: format!("{err}{cause}"), retry_after }
+        Self { kind, reason: format!("{err}{cause}"), retry_after }
     }
 }
 
 /// A request to an endpoint.
 #[derive(Debug, Clone)]
-pub struct Post<'a> {
+pub struct WebhookRequest<'a> {
     /// Name of the event.
     pub event: &'a str,
     /// JSON body of the request.
     pub body: Bytes,
     /// Send it to the target of agent channels.
-    pub agent: bool,
+    pub for_agent: bool,
     /// Id of the replay, if the request is part of one.
-    pub replay: Option<&'a str>,
+    pub replay_id: Option<&'a str>,
     /// Send the request over a separate connection, because its event has already failed in a request of its own.
-    pub apart: bool,
+    pub isolated: bool,
 }
 
 /// Client that sends events. It is a trait, so that tests can count requests and let them fail.
 #[tonic::async_trait]
 pub trait Sender: Send + Sync + 'static {
     /// Sends one request, without retries.
-    async fn send(&self, post: &Post<'_>) -> Result<(), SenderError>;
+    async fn send(&self, webhook: &WebhookRequest<'_>) -> Result<(), SenderError>;
 }
 
 /// Creates the client of an endpoint.
@@ -146,7 +149,7 @@ pub trait Sender: Send + Sync + 'static {
 /// # Errors
 /// [`SenderError::Client`].
 pub fn open(endpoint: &Endpoint) -> Result<Arc<dyn Sender>, SenderError> {
-    let (agent, signer) = (endpoint.agent_url.as_deref(), Signer::new(&endpoint.keys));
+    let (agent, signer) = (endpoint.agent_url.as_deref(), Signer::new(&endpoint.signing_keys));
     Ok(match &endpoint.address {
         Address::Http(url) => {
             // COMPAT: the original accepts only 200.
@@ -164,7 +167,7 @@ pub fn open(endpoint: &Endpoint) -> Result<Arc<dyn Sender>, SenderError> {
 ///
 /// # Errors
 /// [`SenderError::Client`].
-pub fn to(url: &str, keys: &[Vec<u8>]) -> Result<Arc<dyn Sender>, SenderError> {
+pub fn for_url(url: &str, keys: &[Vec<u8>]) -> Result<Arc<dyn Sender>, SenderError> {
     Ok(Arc::new(HttpSender { only_200: false, ..HttpSender::new(url, url, Signer::new(keys))? }))
 }
 
@@ -173,7 +176,7 @@ pub fn to(url: &str, keys: &[Vec<u8>]) -> Result<Arc<dyn Sender>, SenderError> {
 pub(super) struct HttpSender {
     client: Client,
     /// Client that opens a connection for each request.
-    apart: OnceLock<Client>,
+    isolated_client: OnceLock<Client>,
     only_200: bool,
     url: String,
     agent_url: String,
@@ -182,22 +185,22 @@ pub(super) struct HttpSender {
 
 impl HttpSender {
     pub(super) fn new(url: &str, agent_url: &str, signer: Signer) -> Result<Self, SenderError> {
-        let client = client(&[url, agent_url], &signer)?;
-        Ok(Self { client, apart: OnceLock::new(), only_200: true, url: url.to_owned(), agent_url: agent_url.to_owned(), signer })
+        let client = pooled_client(&[url, agent_url], &signer)?;
+        Ok(Self { client, isolated_client: OnceLock::new(), only_200: true, url: url.to_owned(), agent_url: agent_url.to_owned(), signer })
     }
 
-    fn client(&self, apart: bool) -> Result<&Client, SenderError> {
-        if !apart {
+    fn client(&self, isolated: bool) -> Result<&Client, SenderError> {
+        if !isolated {
             return Ok(&self.client);
         }
-        let built = match self.apart.get() {
-            None => Some(client_keeping(0, &[&self.url, &self.agent_url], &self.signer)?),
+        let built = match self.isolated_client.get() {
+            None => Some(client_with_pool_size(0, &[&self.url, &self.agent_url], &self.signer)?),
             Some(_) => None,
         };
-        Ok(self.apart.get_or_init(|| built.unwrap_or_else(|| self.client.clone())))
+        Ok(self.isolated_client.get_or_init(|| built.unwrap_or_else(|| self.client.clone())))
     }
 
-    fn takes(&self, status: u16) -> bool {
+    fn is_success(&self, status: u16) -> bool {
         status == 200 || !self.only_200 && (201..300).contains(&status)
     }
 }
@@ -206,52 +209,53 @@ impl HttpSender {
 ///
 /// # Errors
 /// [`SenderError::Client`].
-pub fn client(urls: &[&str], signer: &Signer) -> Result<Client, SenderError> {
-    client_keeping(WEBHOOK_IDLE_PER_HOST, urls, signer)
+pub fn pooled_client(urls: &[&str], signer: &Signer) -> Result<Client, SenderError> {
+    client_with_pool_size(WEBHOOK_IDLE_PER_HOST, urls, signer)
 }
 
-/// Like [`client`], with at most `idle` idle connections per host.
-fn client_keeping(idle: usize, urls: &[&str], signer: &Signer) -> Result<Client, SenderError> {
+/// Like [`pooled_client`], with at most `idle_max` idle connections per host.
+fn client_with_pool_size(idle_max: usize, urls: &[&str], signer: &Signer) -> Result<Client, SenderError> {
     // COMPAT: some backends compare header names case-sensitively. They expect `Content-Type`, as the original server sends it, or `webhook-id`, as
     // Standard Webhooks spells it.
-    build(urls, || if signer.signs() { builder(idle) } else { builder(idle).http1_title_case_headers() }).map_err(SenderError::Client)
+    build_client(urls, || if signer.has_keys() { client_builder(idle_max) } else { client_builder(idle_max).http1_title_case_headers() })
+        .map_err(SenderError::Client)
 }
 
 /// Builds a client for these URLs. It works on a system without CA certificates, unless one of the URLs needs them.
-pub fn build(urls: &[&str], builder: impl Fn() -> ClientBuilder) -> reqwest::Result<Client> {
+pub fn build_client(urls: &[&str], make_builder: impl Fn() -> ClientBuilder) -> reqwest::Result<Client> {
     // An error means that a provider is already installed.
     drop(rustls::crypto::ring::default_provider().install_default());
-    match builder().build() {
+    match make_builder().build() {
         // Without certificates only a redirect to https fails, and that request reports the error.
-        Err(_) if !urls.iter().any(|url| is_https(url)) => builder().tls_certs_only([]).build(),
+        Err(_) if !urls.iter().any(|url| is_https(url)) => make_builder().tls_certs_only([]).build(),
         built => built,
     }
 }
 
-fn builder(idle: usize) -> ClientBuilder {
+fn client_builder(idle_max: usize) -> ClientBuilder {
     Client::builder()
         .user_agent(USER_AGENT)
         .connect_timeout(WEBHOOK_DIAL_TIMEOUT)
         .timeout(WEBHOOK_TOTAL_TIMEOUT)
-        .redirect(Policy::custom(with_the_body))
+        .redirect(Policy::custom(redirect_policy))
         .pool_idle_timeout(WEBHOOK_IDLE_TIMEOUT)
-        .pool_max_idle_per_host(idle)
+        .pool_max_idle_per_host(idle_max)
         .no_proxy()
 }
 
 /// Follows redirects that keep the body. 307 and 308 repeat the POST with its body. After any other redirect the client would send an empty GET
-/// (RFC 9110 §15.4), whose answer says nothing about the messages. A redirect from https to http is not followed.
-fn with_the_body(attempt: Attempt<'_>) -> Action {
-    let repeats = matches!(attempt.status(), StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT);
-    if repeats && !leaves_tls(attempt.previous(), attempt.url()) && attempt.previous().len() <= WEBHOOK_REDIRECTS_MAX {
+/// (RFC 9110 §15.4), whose response says nothing about the messages. A redirect from https to http is not followed.
+fn redirect_policy(attempt: Attempt<'_>) -> Action {
+    let keeps_body = matches!(attempt.status(), StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT);
+    if keeps_body && !is_tls_downgrade(attempt.previous(), attempt.url()) && attempt.previous().len() <= WEBHOOK_REDIRECTS_MAX {
         attempt.follow()
     } else {
         attempt.stop()
     }
 }
 
-fn leaves_tls(before: &[Url], next: &Url) -> bool {
-    next.scheme() == "http" && before.iter().any(|url| url.scheme() == "https")
+fn is_tls_downgrade(previous: &[Url], next: &Url) -> bool {
+    next.scheme() == "http" && previous.iter().any(|url| url.scheme() == "https")
 }
 
 fn is_https(url: &str) -> bool {
@@ -260,36 +264,37 @@ fn is_https(url: &str) -> bool {
 
 /// Adds the event to the query of the target.
 fn event_url(target: &str, event: &str) -> String {
-    let join = if target.contains('?') { '&' } else { '?' };
-    format!("{target}{join}event={event}")
+    let separator = if target.contains('?') { '&' } else { '?' };
+    format!("{target}{separator}event={event}")
 }
 
 #[tonic::async_trait]
 impl Sender for HttpSender {
-    async fn send(&self, post: &Post<'_>) -> Result<(), SenderError> {
-        let url = event_url(if post.agent { &self.agent_url } else { &self.url }, post.event);
-        let mut request = self.client(post.apart)?.post(url).header(CONTENT_TYPE, "application/json").body(post.body.clone());
-        for (name, value) in self.signer.headers(post, unix_ms() / 1_000) {
+    async fn send(&self, webhook: &WebhookRequest<'_>) -> Result<(), SenderError> {
+        let url = event_url(if webhook.for_agent { &self.agent_url } else { &self.url }, webhook.event);
+        let mut request = self.client(webhook.isolated)?.post(url).header(CONTENT_TYPE, "application/json").body(webhook.body.clone());
+        for (name, value) in self.signer.headers(webhook, unix_ms() / 1_000) {
             request = request.header(name, value);
         }
-        let sent = request.send().await;
+        let result = request.send().await;
         // A timeout while connecting does not depend on the body.
-        let response = sent.map_err(|err| {
+        let response = result.map_err(|err| {
             if err.is_timeout() && !err.is_connect() {
-                SenderError::Late(WEBHOOK_TOTAL_TIMEOUT)
+                SenderError::Timeout(WEBHOOK_TOTAL_TIMEOUT)
             } else {
                 SenderError::Http(err.without_url())
             }
         })?;
         let status = response.status().as_u16();
         // The query may contain a key.
-        let place = |to: &HeaderValue| String::from_utf8_lossy(to.as_bytes()).split('?').next().unwrap_or_default().to_owned();
-        let to = response.headers().get(LOCATION).map(place);
-        let retry_after = retry_after(response.headers());
-        let came_whole = read(response).await;
-        match to {
-            _ if self.takes(status) => came_whole.then_some(()).ok_or(SenderError::Broken(status)),
-            Some(to) if (300..400).contains(&status) => Err(SenderError::Moved { status, to }),
+        let strip_query =
+            |location: &HeaderValue| String::from_utf8_lossy(location.as_bytes()).split('?').next().unwrap_or_default().to_owned();
+        let location = response.headers().get(LOCATION).map(strip_query);
+        let retry_after = parse_retry_after(response.headers());
+        let is_complete = drain_response(response).await;
+        match location {
+            _ if self.is_success(status) => is_complete.then_some(()).ok_or(SenderError::TruncatedResponse(status)),
+            Some(location) if (300..400).contains(&status) => Err(SenderError::Redirected { status, location }),
             _ if matches!(status, 408 | 429 | 502..=504) => Err(SenderError::Busy { status, retry_after }),
             _ => Err(SenderError::Status(status)),
         }
@@ -297,7 +302,7 @@ impl Sender for HttpSender {
 }
 
 /// Reads `Retry-After`: seconds, or an HTTP date.
-fn retry_after(headers: &HeaderMap) -> Option<Duration> {
+fn parse_retry_after(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     if let Ok(seconds) = text.parse() {
         return Some(Duration::from_secs(seconds));
@@ -306,16 +311,16 @@ fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     httpdate::parse_http_date(text).ok()?.duration_since(now).ok()
 }
 
-/// Reads an answer to its end, so that its connection can be reused. False: the connection broke before the announced end.
-async fn read(mut answer: Response) -> bool {
-    let announced = [CONTENT_LENGTH, TRANSFER_ENCODING].iter().any(|name| answer.headers().contains_key(name));
-    let mut read = 0;
+/// Reads a response to its end, so that its connection can be reused. False: the connection broke before the announced end.
+async fn drain_response(mut response: Response) -> bool {
+    let has_length = [CONTENT_LENGTH, TRANSFER_ENCODING].iter().any(|name| response.headers().contains_key(name));
+    let mut read_bytes = 0;
     loop {
-        // Cancel-safe: after a timeout the answer is dropped.
-        match timeout(WEBHOOK_ANSWER_PAUSE, answer.chunk()).await {
-            Ok(Ok(Some(chunk))) if read <= ANSWER_BYTES_MAX => read += chunk.len(),
-            Ok(Err(err)) if !err.is_timeout() => return !announced,
-            // The end, a very long answer, or a backend that never ends its answers.
+        // Cancel-safe: after a timeout the response is dropped.
+        match timeout(WEBHOOK_BODY_READ_TIMEOUT, response.chunk()).await {
+            Ok(Ok(Some(chunk))) if read_bytes <= RESPONSE_DRAIN_BYTES_MAX => read_bytes += chunk.len(),
+            Ok(Err(err)) if !err.is_timeout() => return !has_length,
+            // The end, a very long response, or a backend that never ends its responses.
             _ => return true,
         }
     }

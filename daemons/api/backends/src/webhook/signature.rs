@@ -6,7 +6,7 @@ use ring::digest::{self, SHA256};
 use ring::hmac::{self, HMAC_SHA256, Key};
 use wk_business::text::hex;
 
-use super::sender::Post;
+use super::sender::WebhookRequest;
 
 /// Bytes of the body's hash that are used in the id.
 const ID_BYTES: usize = 16;
@@ -24,35 +24,35 @@ impl Signer {
     }
 
     /// Whether there is a key.
-    pub fn signs(&self) -> bool {
+    pub fn has_keys(&self) -> bool {
         !self.keys.is_empty()
     }
 
     /// Returns the headers of a request that is sent at the Unix time `now_s`. Without keys, the only possible header is `webhook-replay`.
-    pub fn headers(&self, post: &Post<'_>, now_s: i64) -> Vec<(&'static str, String)> {
-        let replay = post.replay.map(|_| ("webhook-replay", "1".to_owned()));
-        if !self.signs() {
-            return replay.into_iter().collect();
+    pub fn headers(&self, request: &WebhookRequest<'_>, now_s: i64) -> Vec<(&'static str, String)> {
+        let replay_id = request.replay_id.map(|_| ("webhook-replay", "1".to_owned()));
+        if !self.has_keys() {
+            return replay_id.into_iter().collect();
         }
-        let id = id(post);
+        let id = request_id(request);
         let signed = |key: &Key| {
             let mut context = hmac::Context::with_key(key);
             context.update(format!("{id}.{now_s}.").as_bytes());
-            context.update(&post.body);
+            context.update(&request.body);
             format!("v1,{}", STANDARD.encode(context.sign()))
         };
         let signatures: Vec<String> = self.keys.iter().map(signed).collect();
         let signed = [("webhook-id", id), ("webhook-timestamp", now_s.to_string()), ("webhook-signature", signatures.join(" "))];
-        signed.into_iter().chain(replay).collect()
+        signed.into_iter().chain(replay_id).collect()
     }
 }
 
 /// Id of a request. It is the same for each attempt with the same events, and different for any other request.
-fn id(post: &Post<'_>) -> String {
+fn request_id(request: &WebhookRequest<'_>) -> String {
     let mut context = digest::Context::new(&SHA256);
-    context.update(post.event.as_bytes());
-    context.update(post.replay.unwrap_or_default().as_bytes());
-    context.update(&post.body);
+    context.update(request.event.as_bytes());
+    context.update(request.replay_id.unwrap_or_default().as_bytes());
+    context.update(&request.body);
     let hash = context.finish();
     format!("msg_{}", hex(hash.as_ref().get(..ID_BYTES).unwrap_or_default()))
 }
@@ -63,29 +63,42 @@ mod tests {
 
     use super::*;
 
-    fn post(body: &'static str) -> Post<'static> {
-        Post { event: "msg.notify", body: Bytes::from_static(body.as_bytes()), agent: false, replay: None, apart: false }
+    fn webhook_request(body: &'static str) -> WebhookRequest<'static> {
+        WebhookRequest {
+            event: "msg.notify",
+            body: Bytes::from_static(body.as_bytes()),
+            for_agent: false,
+            replay_id: None,
+            isolated: false,
+        }
     }
 
     #[test]
-    fn two_keys_sign_twice() {
+    fn each_key_adds_a_signature() {
         let key = b"0123456789abcdef01234567".to_vec();
-        let headers = Signer::new(&[key.clone(), vec![7; 32]]).headers(&post("[]"), 1_700_000_000);
+        let headers = Signer::new(&[key.clone(), vec![7; 32]]).headers(&webhook_request("[]"), 1_700_000_000);
         let names: Vec<&str> = headers.iter().map(|(name, _)| *name).collect();
         assert_eq!(names, ["webhook-id", "webhook-timestamp", "webhook-signature"]);
         assert_eq!(headers[1].1, "1700000000");
         let signatures: Vec<&str> = headers[2].1.split(' ').collect();
         assert!(signatures.len() == 2 && signatures[0] != signatures[1] && signatures.iter().all(|s| s.starts_with("v1,")));
-        assert_eq!(Signer::new(&[key]).headers(&post("[]"), 1_700_000_000)[2].1, signatures[0]);
-        assert!(Signer::default().headers(&post("[]"), 1).is_empty());
-        let again = Post { replay: Some("7"), ..post("[]") };
-        assert_eq!(Signer::default().headers(&again, 1), [("webhook-replay", "1".to_owned())]);
+        assert_eq!(Signer::new(&[key]).headers(&webhook_request("[]"), 1_700_000_000)[2].1, signatures[0]);
+        assert!(Signer::default().headers(&webhook_request("[]"), 1).is_empty());
+        let replayed = WebhookRequest { replay_id: Some("7"), ..webhook_request("[]") };
+        assert_eq!(Signer::default().headers(&replayed, 1), [("webhook-replay", "1".to_owned())]);
     }
 
     #[test]
-    fn an_id_belongs_to_the_events() {
-        assert_eq!(id(&post("[1]")), id(&post("[1]")));
-        let others = [post("[2]"), Post { event: "msg.offline", ..post("[1]") }, Post { replay: Some("7"), ..post("[1]") }];
-        assert!(others.iter().all(|other| id(other) != id(&post("[1]"))) && !id(&post("")).contains('.'));
+    fn request_id_depends_on_event_replay_and_body() {
+        assert_eq!(request_id(&webhook_request("[1]")), request_id(&webhook_request("[1]")));
+        let others = [
+            webhook_request("[2]"),
+            WebhookRequest { event: "msg.offline", ..webhook_request("[1]") },
+            WebhookRequest { replay_id: Some("7"), ..webhook_request("[1]") },
+        ];
+        assert!(
+            others.iter().all(|other| request_id(other) != request_id(&webhook_request("[1]")))
+                && !request_id(&webhook_request("")).contains('.')
+        );
     }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use wk_config::events::{DEFAULT_ENDPOINT, MSG_NOTIFY, MSG_OFFLINE, MSG_UPDATED, USER_ONLINE_STATUS};
 use wk_config::signing;
 
-use super::{ConfigError, checked};
-use crate::limits::{KEEP_FOR_MAX, REPLAY_FOR};
+use super::{ConfigError, validate_url};
+use crate::limits::{WEBHOOK_REPLAY_WINDOW, WEBHOOK_RETENTION_MAX};
 
 /// Settings of the webhooks.
 #[derive(Debug, Clone, Default)]
@@ -18,12 +18,12 @@ pub struct Webhook {
     /// Time that a batch waits for more messages while it is not full.
     pub push_interval: Duration,
     /// Largest number of messages in one request, at least 1.
-    pub batch_messages: usize,
+    pub batch_size: usize,
     /// An event becomes a dead letter after this many refusals, provided that the backend accepts other events in between. 0: never.
     pub refusals_max: u32,
     /// Age of the oldest messages that can be sent again. 0: messages are not kept for this purpose, so only those that are still in the journal can
     /// be sent again.
-    pub replay_for: Duration,
+    pub replay_window: Duration,
     /// `webhook.offlineAfter`: time after which an unacknowledged message is reported as `msg.offline`.
     pub offline_after: Option<Duration>,
 }
@@ -38,21 +38,21 @@ pub struct Endpoint {
     /// `agent.webhook.httpAddr`: separate target for messages of agent channels.
     pub agent_url: Option<String>,
     /// The endpoint wants `msg.notify`.
-    pub notify: bool,
+    pub wants_notify: bool,
     /// The endpoint wants `msg.updated`.
-    pub updated: bool,
+    pub wants_updated: bool,
     /// The endpoint wants `msg.offline`.
-    pub offline: bool,
+    pub wants_offline: bool,
     /// The endpoint wants `user.onlinestatus`.
-    pub online: bool,
+    pub wants_online_status: bool,
     /// Channel types whose messages are sent.
-    pub types: Types,
+    pub channel_types: ChannelTypeSet,
     /// Keys for signatures. Each key signs every request.
-    pub keys: Vec<Vec<u8>>,
+    pub signing_keys: Vec<Vec<u8>>,
     /// Send `msg.offline` as an array.
-    pub batch: bool,
+    pub batch_offline: bool,
     /// Time for which messages are kept when the endpoint does not accept them.
-    pub keep_for: Duration,
+    pub retention: Duration,
 }
 
 /// Shows only the name, because the keys are secret, and the address may contain secrets too.
@@ -73,14 +73,14 @@ pub enum Address {
 
 /// A set of channel types.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Types([u128; 2]);
+pub struct ChannelTypeSet([u128; 2]);
 
-impl Types {
+impl ChannelTypeSet {
     /// All types.
     pub const ALL: Self = Self([u128::MAX; 2]);
 
     /// Creates a set of these types. An empty list means all types.
-    pub fn of(types: &[u8]) -> Self {
+    pub fn new(types: &[u8]) -> Self {
         let mut set = [0; 2];
         for kind in types {
             set[usize::from(kind >> 7)] |= 1 << (kind & 127);
@@ -89,7 +89,7 @@ impl Types {
     }
 
     /// Whether the set has this type.
-    pub fn has(self, kind: u8) -> bool {
+    pub fn contains(self, kind: u8) -> bool {
         self.0[usize::from(kind >> 7)] >> (kind & 127) & 1 == 1
     }
 }
@@ -97,74 +97,76 @@ impl Types {
 impl Webhook {
     pub(super) fn new(config: &wk_config::Config) -> Result<Self, ConfigError> {
         let webhook = &config.webhook;
-        let further = (1..).zip(&webhook.endpoints).map(|(number, endpoint)| further(number, endpoint));
-        let count = |count: u32| usize::try_from(count).unwrap_or(usize::MAX);
+        let extra = (1..).zip(&webhook.endpoints).map(|(number, endpoint)| extra_endpoint(number, endpoint));
+        let to_usize = |to_usize: u32| usize::try_from(to_usize).unwrap_or(usize::MAX);
         Ok(Self {
-            endpoints: default(config)?.into_iter().map(Ok).chain(further).collect::<Result<_, _>>()?,
-            compress_above: Some(count(config.channel.subscriber_compress_of_count)).filter(|count| *count > 0).unwrap_or(usize::MAX),
+            endpoints: default_endpoint(config)?.into_iter().map(Ok).chain(extra).collect::<Result<_, _>>()?,
+            compress_above: Some(to_usize(config.channel.subscriber_compress_of_count))
+                .filter(|to_usize| *to_usize > 0)
+                .unwrap_or(usize::MAX),
             push_interval: webhook.msg_notify_event_push_interval,
-            batch_messages: count(webhook.msg_notify_event_count_per_push).max(1),
+            batch_size: to_usize(webhook.msg_notify_event_count_per_push).max(1),
             refusals_max: webhook.msg_notify_event_retry_max_count.0,
             offline_after: webhook.offline_after.filter(|time| !time.is_zero()),
-            replay_for: webhook.replay_for.unwrap_or(if webhook.endpoints.is_empty() { Duration::ZERO } else { REPLAY_FOR }),
+            replay_window: webhook.replay_for.unwrap_or(if webhook.endpoints.is_empty() { Duration::ZERO } else { WEBHOOK_REPLAY_WINDOW }),
         })
     }
 }
 
 /// Returns the endpoint of `webhook.httpAddr` or `webhook.grpcAddr`.
-fn default(config: &wk_config::Config) -> Result<Option<Endpoint>, ConfigError> {
+fn default_endpoint(config: &wk_config::Config) -> Result<Option<Endpoint>, ConfigError> {
     let webhook = &config.webhook;
     let address = match (webhook.http_addr.as_str(), webhook.grpc_addr.as_str()) {
         ("", "") => None,
-        (http, "") => Some(Address::Http(checked("webhook.httpAddr", http)?)),
-        (_, grpc) => Some(Address::Grpc(host_port("webhook.grpcAddr", grpc)?)),
+        (http, "") => Some(Address::Http(validate_url("webhook.httpAddr", http)?)),
+        (_, grpc) => Some(Address::Grpc(validate_host_port("webhook.grpcAddr", grpc)?)),
     };
     let agent_url = match config.agent.webhook_http_addr.as_str() {
         "" => None,
-        url => Some(checked("agent.webhook.httpAddr", url)?),
+        url => Some(validate_url("agent.webhook.httpAddr", url)?),
     };
     Ok(address.map(|address| Endpoint {
         name: DEFAULT_ENDPOINT.to_owned(),
         address,
         agent_url,
-        notify: webhook.wants(MSG_NOTIFY),
-        updated: webhook.wants(MSG_UPDATED),
-        offline: webhook.wants(MSG_OFFLINE),
-        online: webhook.wants(USER_ONLINE_STATUS),
-        types: Types::ALL,
-        keys: Vec::new(),
-        batch: false,
-        keep_for: KEEP_FOR_MAX,
+        wants_notify: webhook.subscribes_to(MSG_NOTIFY),
+        wants_updated: webhook.subscribes_to(MSG_UPDATED),
+        wants_offline: webhook.subscribes_to(MSG_OFFLINE),
+        wants_online_status: webhook.subscribes_to(USER_ONLINE_STATUS),
+        channel_types: ChannelTypeSet::ALL,
+        signing_keys: Vec::new(),
+        batch_offline: false,
+        retention: WEBHOOK_RETENTION_MAX,
     }))
 }
 
-fn further(number: usize, endpoint: &wk_config::Endpoint) -> Result<Endpoint, ConfigError> {
+fn extra_endpoint(number: usize, endpoint: &wk_config::Endpoint) -> Result<Endpoint, ConfigError> {
     let key = format!("webhook.endpoints.{number}.url");
     Ok(Endpoint {
         name: endpoint.name.clone(),
         address: match endpoint.url.strip_prefix("grpc://") {
-            Some(address) => Address::Grpc(host_port(&key, address)?),
-            None => Address::Http(checked(&key, &endpoint.url)?),
+            Some(address) => Address::Grpc(validate_host_port(&key, address)?),
+            None => Address::Http(validate_url(&key, &endpoint.url)?),
         },
         agent_url: None,
-        notify: endpoint.wants(MSG_NOTIFY),
-        updated: endpoint.wants(MSG_UPDATED),
-        offline: endpoint.wants(MSG_OFFLINE),
-        online: endpoint.wants(USER_ONLINE_STATUS),
-        types: Types::of(&endpoint.channel_types),
+        wants_notify: endpoint.subscribes_to(MSG_NOTIFY),
+        wants_updated: endpoint.subscribes_to(MSG_UPDATED),
+        wants_offline: endpoint.subscribes_to(MSG_OFFLINE),
+        wants_online_status: endpoint.subscribes_to(USER_ONLINE_STATUS),
+        channel_types: ChannelTypeSet::new(&endpoint.channel_types),
         // Invalid keys were already refused when the configuration was read.
-        keys: endpoint.secret.iter().filter_map(signing::key).collect(),
-        batch: endpoint.batch,
-        keep_for: endpoint.keep_for,
+        signing_keys: endpoint.secret.iter().filter_map(signing::decode_key).collect(),
+        batch_offline: endpoint.batch,
+        retention: endpoint.keep_for,
     })
 }
 
-fn host_port(key: &str, addr: &str) -> Result<String, ConfigError> {
+fn validate_host_port(key: &str, addr: &str) -> Result<String, ConfigError> {
     let port = addr
         .rsplit_once(':')
         .and_then(|(host, port)| (!host.is_empty() && !host.contains('/')).then(|| port.parse::<u16>().ok()).flatten());
-    let fits = port.is_some() && format!("http://{addr}").parse::<tonic::transport::Uri>().is_ok();
-    if fits { Ok(addr.to_owned()) } else { Err(ConfigError::Grpc { key: key.to_owned(), value: addr.to_owned() }) }
+    let is_valid = port.is_some() && format!("http://{addr}").parse::<tonic::transport::Uri>().is_ok();
+    if is_valid { Ok(addr.to_owned()) } else { Err(ConfigError::InvalidHostPort { key: key.to_owned(), value: addr.to_owned() }) }
 }
 
 #[cfg(test)]
@@ -185,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn events_go_to_the_addresses_that_are_set() {
+    fn endpoints_are_built_from_configured_addresses() {
         let addresses = |http, grpc, urls| {
             let endpoints = webhook(http, grpc, &[], urls).unwrap().endpoints;
             endpoints.into_iter().map(|endpoint| (endpoint.name, endpoint.address)).collect::<Vec<_>>()
@@ -195,24 +197,32 @@ mod tests {
         assert_eq!(addresses("http://b/x", "", &[]), [("default".into(), http.clone())]);
         assert_eq!(addresses("http://b/x", "b:1", &["http://b/x"]), [("default".into(), grpc.clone()), ("a".into(), http)]);
         assert_eq!(addresses("", "", &["grpc://b:1"]), [("a".into(), grpc)]);
-        let some = webhook("http://b/x", "", &["msg.offline", "msg.notify"], &["http://b"]).unwrap();
-        let [default, further] = some.endpoints.as_slice() else { unreachable!("{some:?}") };
-        assert_eq!((default.notify, default.offline, default.online, some.batch_messages), (true, true, false, 100));
-        assert!(further.online && default.types.has(11) && further.types.has(2) && !further.types.has(1));
+        let filtered = webhook("http://b/x", "", &["msg.offline", "msg.notify"], &["http://b"]).unwrap();
+        let [default_endpoint, extra] = filtered.endpoints.as_slice() else { unreachable!("{filtered:?}") };
+        assert_eq!(
+            (default_endpoint.wants_notify, default_endpoint.wants_offline, default_endpoint.wants_online_status, filtered.batch_size),
+            (true, true, false, 100)
+        );
+        assert!(
+            extra.wants_online_status
+                && default_endpoint.channel_types.contains(11)
+                && extra.channel_types.contains(2)
+                && !extra.channel_types.contains(1)
+        );
     }
 
     #[test]
-    fn a_set_of_types_has_what_was_put_in() {
-        let set = Types::of(&[1, 127, 128, 255]);
-        assert_eq!((0..=255).filter(|kind| set.has(*kind)).collect::<Vec<_>>(), [1, 127, 128, 255]);
-        assert!((0..=255).all(|kind| Types::of(&[]).has(kind)));
+    fn type_set_contains_exactly_its_types() {
+        let set = ChannelTypeSet::new(&[1, 127, 128, 255]);
+        assert_eq!((0..=255).filter(|kind| set.contains(*kind)).collect::<Vec<_>>(), [1, 127, 128, 255]);
+        assert!((0..=255).all(|kind| ChannelTypeSet::new(&[]).contains(kind)));
     }
 
     #[test]
-    fn refuses_what_cannot_be_sent() {
-        let grpc = |grpc| matches!(webhook("", grpc, &[], &[]), Err(ConfigError::Grpc { .. }));
+    fn rejects_invalid_endpoint_addresses() {
+        let grpc = |grpc| matches!(webhook("", grpc, &[], &[]), Err(ConfigError::InvalidHostPort { .. }));
         assert!(["b", ":1", "b:x", "http://b:1"].into_iter().all(grpc));
-        let url = |http, urls| matches!(webhook(http, "", &[], urls), Err(ConfigError::Url { .. }));
+        let url = |http, urls| matches!(webhook(http, "", &[], urls), Err(ConfigError::InvalidUrl { .. }));
         assert!(url("b:1", &[]) && url("/hook", &[]) && url("", &["http://"]));
     }
 }

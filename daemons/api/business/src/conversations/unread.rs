@@ -4,35 +4,35 @@ use wk_proto::cluster::v1::Head;
 
 /// Position of a user in a channel. Both sequences only grow.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Position {
+pub struct ReadPosition {
     /// Newest sequence that was read.
-    pub read: u32,
+    pub read_seq: u32,
     /// Newest sequence at the time when the conversation was deleted.
-    pub deleted: u32,
+    pub deleted_seq: u32,
 }
 
-impl Position {
+impl ReadPosition {
     /// Number of messages above the floor that were not deleted. The floor is the highest sequence that
     /// was read, deleted, written by the user, or trimmed.
-    pub fn unread(self, head: &Head) -> u32 {
-        let floor = self.read.max(self.deleted).max(head.own).max(head.first.saturating_sub(1));
+    pub fn unread_count(self, head: &Head) -> u32 {
+        let floor = self.read_seq.max(self.deleted_seq).max(head.own).max(head.first.saturating_sub(1));
         head.last.saturating_sub(floor).saturating_sub(head.gone)
     }
 
     /// Read position that is reported to clients. A user who writes a message has read those before it.
-    pub(crate) fn read_to(self, head: &Head) -> u32 {
-        self.read.max(head.own)
+    pub(crate) fn reported_read_seq(self, head: &Head) -> u32 {
+        self.read_seq.max(head.own)
     }
 
     /// Newest sequence that is hidden from the user.
-    pub fn hidden(self, head: &Head) -> u32 {
-        self.deleted.max(head.first.saturating_sub(1))
+    pub fn hidden_seq(self, head: &Head) -> u32 {
+        self.deleted_seq.max(head.first.saturating_sub(1))
     }
 }
 
 /// Read position that leaves `unread` messages unread. The first of these messages is taken from `head.from`, because some sequences are skipped and
 /// have no message. COMPAT: if more are requested than exist, only one message becomes unread. A negative number counts as 0.
-pub(crate) fn read_for(head: &Head, unread: i64) -> u32 {
+pub(crate) fn read_seq_for_unread(head: &Head, unread: i64) -> u32 {
     match u32::try_from(unread.max(0)) {
         Ok(unread) if unread <= head.last => (head.last - unread).min(head.from.checked_sub(1).unwrap_or(u32::MAX)),
         _ => head.last.saturating_sub(1),
@@ -43,44 +43,44 @@ pub(crate) fn read_for(head: &Head, unread: i64) -> u32 {
 mod tests {
     use super::*;
 
-    fn head(first: u32, last: u32, own: u32, gone: u32) -> Head {
-        Head { first, last, own, gone, ..Head::default() }
+    fn head(first: u32, last: u32, own_seq: u32, deleted_count: u32) -> Head {
+        Head { first, last, own: own_seq, gone: deleted_count, ..Head::default() }
     }
 
     #[test]
-    fn the_furthest_of_all_floors_counts() {
-        let at = |read, deleted| Position { read, deleted };
-        assert_eq!(at(0, 0).unread(&head(1, 10, 0, 0)), 10);
-        assert_eq!(at(4, 0).unread(&head(1, 10, 0, 0)), 6);
-        assert_eq!(at(4, 7).unread(&head(1, 10, 0, 0)), 3);
-        assert_eq!(at(4, 7).unread(&head(1, 10, 9, 0)), 1);
-        assert_eq!(at(0, 0).unread(&head(8, 10, 0, 0)), 3);
-        assert_eq!(at(4, 0).unread(&head(1, 10, 0, 2)), 4);
-        assert_eq!(at(0, 0).unread(&head(0, 0, 0, 0)), 0);
+    fn unread_counts_from_the_highest_floor() {
+        let position = |read_seq, deleted_seq| ReadPosition { read_seq, deleted_seq };
+        assert_eq!(position(0, 0).unread_count(&head(1, 10, 0, 0)), 10);
+        assert_eq!(position(4, 0).unread_count(&head(1, 10, 0, 0)), 6);
+        assert_eq!(position(4, 7).unread_count(&head(1, 10, 0, 0)), 3);
+        assert_eq!(position(4, 7).unread_count(&head(1, 10, 9, 0)), 1);
+        assert_eq!(position(0, 0).unread_count(&head(8, 10, 0, 0)), 3);
+        assert_eq!(position(4, 0).unread_count(&head(1, 10, 0, 2)), 4);
+        assert_eq!(position(0, 0).unread_count(&head(0, 0, 0, 0)), 0);
         // Nothing is unread if the position is beyond the log, or if more messages were deleted than there are.
-        assert_eq!(at(12, 0).unread(&head(1, 10, 0, 0)), 0);
-        assert_eq!(at(9, 0).unread(&head(1, 10, 0, 5)), 0);
+        assert_eq!(position(12, 0).unread_count(&head(1, 10, 0, 0)), 0);
+        assert_eq!(position(9, 0).unread_count(&head(1, 10, 0, 5)), 0);
     }
 
     #[test]
-    fn own_messages_are_read_but_deletion_is_no_reading() {
-        let position = Position { read: 2, deleted: 9 };
-        assert_eq!((position.read_to(&head(1, 10, 5, 0)), position.hidden(&head(1, 10, 5, 0))), (5, 9));
-        assert_eq!(position.hidden(&head(11, 12, 0, 0)), 10);
+    fn own_messages_count_as_read_but_deleted_do_not() {
+        let position = ReadPosition { read_seq: 2, deleted_seq: 9 };
+        assert_eq!((position.reported_read_seq(&head(1, 10, 5, 0)), position.hidden_seq(&head(1, 10, 5, 0))), (5, 9));
+        assert_eq!(position.hidden_seq(&head(11, 12, 0, 0)), 10);
     }
 
     #[test]
-    fn set_unread_as_the_original_does() {
+    fn set_unread_matches_the_original() {
         let cases = [(10, 2, 8), (10, 7, 3), (10, 0, 10), (10, 10, 0), (10, 11, 9), (0, 3, 0), (0, 0, 0), (10, -1, 10), (10, i64::MAX, 9)];
         for (last, unread, read) in cases {
-            assert_eq!(read_for(&head(1, last, 0, 0), unread), read, "{last} {unread}");
+            assert_eq!(read_seq_for_unread(&head(1, last, 0, 0), unread), read, "{last} {unread}");
         }
     }
 
     #[test]
-    fn set_unread_passes_over_sequences_that_were_skipped() {
+    fn set_unread_skips_sequence_gaps() {
         // Messages 1 to 100, and 10,101 to 10,105.
-        let read = |unread, from| read_for(&Head { from, ..head(1, 10_105, 0, 10_000) }, unread);
+        let read = |unread, first_unread| read_seq_for_unread(&Head { from: first_unread, ..head(1, 10_105, 0, 10_000) }, unread);
         assert_eq!([read(0, 0), read(5, 10_101), read(7, 99), read(105, 1), read(9_000, 1)], [10_105, 10_100, 98, 0, 0]);
         assert_eq!(read(5, 10_103), 10_100, "what was trimmed does not count as read before");
     }

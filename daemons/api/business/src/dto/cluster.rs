@@ -1,4 +1,4 @@
-//! Answers about the cluster, for managers and tools (`docs/protocol/http.md` §11). Times without a unit are ns since 1970. A field `x_format` is the
+//! Responses about the cluster, for managers and tools (`docs/protocol/http.md` §11). Times without a unit are ns since 1970. A field `x_format` is the
 //! field `x` as readable text, with times in UTC. Values that this server does not count are 0.
 
 use serde::Serialize;
@@ -187,7 +187,7 @@ pub struct InfoNode {
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct InfoSlot {
     /// Slot number.
-    #[serde(skip_serializing_if = "is_first")]
+    #[serde(skip_serializing_if = "is_zero")]
     pub id: u16,
     /// Id of the leader node.
     pub leader: u64,
@@ -198,7 +198,7 @@ pub struct InfoSlot {
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes references")]
-fn is_first(id: &u16) -> bool {
+fn is_zero(id: &u16) -> bool {
     *id == 0
 }
 

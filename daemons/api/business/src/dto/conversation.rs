@@ -18,7 +18,7 @@ request! {
         version: i64 as "int64",
         /// Last sequence that the client has of each channel: entries `channel:type:sequence`, separated by `|`.
         last_msg_seqs: String,
-        /// Number of newest messages to return for each conversation. 0: the answer is empty.
+        /// Number of newest messages to return for each conversation. 0: the response is empty.
         msg_count: i64 as "int64",
         /// 1: only conversations with unread messages, as with a `version` above 0.
         only_unread: u8,
@@ -51,7 +51,7 @@ request! {
         /// User.
         #[schema(min_length = 1)]
         uid: String,
-        /// Channels, in the order of the answer.
+        /// Channels, in the order of the response.
         #[schema(min_items = 1)]
         channels: Vec<ChannelName>,
         /// Number of newest messages to return for each channel. 0 means 15.

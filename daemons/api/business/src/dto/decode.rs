@@ -14,14 +14,14 @@ pub enum DecodeError {
     #[error(transparent)]
     Scan(#[from] ScanError),
     /// A value has the wrong type, or is out of range.
-    #[error("json: cannot unmarshal {value} into Go {place} of type {kind}")]
+    #[error("json: cannot unmarshal {value} into Go {location} of type {type_name}")]
     Mismatch {
         /// Value that was found: `string`, `number 1.5`, ...
         value: String,
         /// Position of the value: `struct field messageSendReq.channel_id`, or `value`.
-        place: String,
+        location: String,
         /// Type name of the original.
-        kind: &'static str,
+        type_name: &'static str,
     },
     /// Not base64.
     #[error("illegal base64 data at input byte {0}")]
@@ -30,9 +30,9 @@ pub enum DecodeError {
 
 impl DecodeError {
     /// Replaces the name of the expected type.
-    pub(crate) fn of_kind(self, kind: &'static str) -> Self {
+    pub(crate) fn with_type_name(self, type_name: &'static str) -> Self {
         match self {
-            Self::Mismatch { value, place, .. } => Self::Mismatch { value, place, kind },
+            Self::Mismatch { value, location, .. } => Self::Mismatch { value, location, type_name },
             other => other,
         }
     }
@@ -53,15 +53,15 @@ pub fn decode<T: Decode>(body: &[u8]) -> Result<T, DecodeError> {
 pub struct FieldPath(Vec<(&'static str, &'static str)>);
 
 impl FieldPath {
-    pub(crate) fn enter(&mut self, owner: &'static str, field: &'static str) {
-        self.0.push((owner, field));
+    pub(crate) fn enter(&mut self, struct_name: &'static str, field: &'static str) {
+        self.0.push((struct_name, field));
     }
 
     pub fn leave(&mut self) {
         self.0.pop();
     }
 
-    pub(crate) fn mismatch(&self, node: &Node, kind: &'static str) -> DecodeError {
+    pub(crate) fn mismatch(&self, node: &Node, type_name: &'static str) -> DecodeError {
         let value = match node {
             Node::Null => "null".to_owned(),
             Node::Bool(_) => "bool".to_owned(),
@@ -70,18 +70,18 @@ impl FieldPath {
             Node::List(_) | Node::Bytes(_) => "array".to_owned(),
             Node::Object(_) => "object".to_owned(),
         };
-        self.refuse(value, kind)
+        self.error_for_value(value, type_name)
     }
 
-    pub fn refuse(&self, value: String, kind: &'static str) -> DecodeError {
-        let place = match self.0.last() {
+    pub fn error_for_value(&self, value: String, type_name: &'static str) -> DecodeError {
+        let location = match self.0.last() {
             None => "value".to_owned(),
-            Some((owner, _)) => {
+            Some((struct_name, _)) => {
                 let path: Vec<&str> = self.0.iter().map(|(_, field)| *field).collect();
-                format!("struct field {owner}.{}", path.join("."))
+                format!("struct field {struct_name}.{}", path.join("."))
             }
         };
-        DecodeError::Mismatch { value, place, kind }
+        DecodeError::Mismatch { value, location, type_name }
     }
 }
 
@@ -96,20 +96,20 @@ pub trait Decode: Default {
     ///
     /// # Errors
     /// [`DecodeError`] when the value does not fit.
-    fn merge(&mut self, node: Node, place: &mut FieldPath) -> Result<(), DecodeError>;
+    fn merge(&mut self, node: Node, field_path: &mut FieldPath) -> Result<(), DecodeError>;
 }
 
 impl Decode for String {
     const LIST: &'static str = "[]string";
 
-    fn merge(&mut self, node: Node, place: &mut FieldPath) -> Result<(), DecodeError> {
+    fn merge(&mut self, node: Node, field_path: &mut FieldPath) -> Result<(), DecodeError> {
         match node {
             Node::Null => Ok(()),
             Node::Text(text) => {
                 *self = text;
                 Ok(())
             }
-            other => Err(place.mismatch(&other, "string")),
+            other => Err(field_path.mismatch(&other, "string")),
         }
     }
 }
@@ -119,14 +119,14 @@ macro_rules! integers {
         impl Decode for $ty {
             const LIST: &'static str = concat!("[]", $go);
 
-            fn merge(&mut self, node: Node, place: &mut FieldPath) -> Result<(), DecodeError> {
+            fn merge(&mut self, node: Node, field_path: &mut FieldPath) -> Result<(), DecodeError> {
                 match node {
                     Node::Null => Ok(()),
                     Node::Number(text) => {
-                        *self = text.parse().map_err(|_| place.refuse(format!("number {text}"), $go))?;
+                        *self = text.parse().map_err(|_| field_path.error_for_value(format!("number {text}"), $go))?;
                         Ok(())
                     }
-                    other => Err(place.mismatch(&other, $go)),
+                    other => Err(field_path.mismatch(&other, $go)),
                 }
             }
         }
@@ -144,10 +144,10 @@ integers! {
 impl<T: Decode> Decode for Option<T> {
     const LIST: &'static str = T::LIST;
 
-    fn merge(&mut self, node: Node, place: &mut FieldPath) -> Result<(), DecodeError> {
+    fn merge(&mut self, node: Node, field_path: &mut FieldPath) -> Result<(), DecodeError> {
         match node {
             Node::Null => Ok(()),
-            node => self.get_or_insert_default().merge(node, place),
+            node => self.get_or_insert_default().merge(node, field_path),
         }
     }
 }
@@ -155,16 +155,16 @@ impl<T: Decode> Decode for Option<T> {
 impl<T: Decode> Decode for Vec<T> {
     const IS_LIST: bool = true;
 
-    fn merge(&mut self, node: Node, place: &mut FieldPath) -> Result<(), DecodeError> {
+    fn merge(&mut self, node: Node, field_path: &mut FieldPath) -> Result<(), DecodeError> {
         let mut item = |node| {
             let mut item = T::default();
-            item.merge(node, place).map(|()| item)
+            item.merge(node, field_path).map(|()| item)
         };
         *self = match node {
             Node::Null => Self::new(),
             Node::List(nodes) => nodes.into_iter().map(item).collect::<Result<_, _>>()?,
             Node::Bytes(bytes) => bytes.iter().map(|byte| item(Node::Number(byte.to_string().into()))).collect::<Result<_, _>>()?,
-            other => return Err(place.mismatch(&other, T::LIST)),
+            other => return Err(field_path.mismatch(&other, T::LIST)),
         };
         Ok(())
     }
@@ -175,7 +175,7 @@ impl<T: Decode> Decode for Vec<T> {
 pub struct Blob(pub Vec<u8>);
 
 impl Decode for Blob {
-    fn merge(&mut self, node: Node, place: &mut FieldPath) -> Result<(), DecodeError> {
+    fn merge(&mut self, node: Node, field_path: &mut FieldPath) -> Result<(), DecodeError> {
         match node {
             Node::Null => self.0.clear(),
             Node::Text(text) => self.0 = base64(&text)?,
@@ -184,11 +184,11 @@ impl Decode for Blob {
                 self.0.clear();
                 for node in nodes {
                     let mut byte = 0_u8;
-                    byte.merge(node, place)?;
+                    byte.merge(node, field_path)?;
                     self.0.push(byte);
                 }
             }
-            other => return Err(place.mismatch(&other, "[]uint8")),
+            other => return Err(field_path.mismatch(&other, "[]uint8")),
         }
         Ok(())
     }
@@ -202,30 +202,30 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(&STANDARD, GeneralPurposeConf
 /// # Errors
 /// [`DecodeError`].
 pub fn base64(text: &str) -> Result<Vec<u8>, DecodeError> {
-    let decoded = if text.contains(is_line_end) { BASE64.decode(text.replace(is_line_end, "")) } else { BASE64.decode(text) };
-    decoded.map_err(|_| DecodeError::Base64(base64_fault(text.as_bytes())))
+    let decoded = if text.contains(is_newline) { BASE64.decode(text.replace(is_newline, "")) } else { BASE64.decode(text) };
+    decoded.map_err(|_| DecodeError::Base64(base64_error_offset(text.as_bytes())))
 }
 
-fn is_line_end(c: char) -> bool {
+fn is_newline(c: char) -> bool {
     matches!(c, '\r' | '\n')
 }
 
 /// Position at which the original reports a base64 error: the first invalid byte, or the start of an incomplete last group of four.
-fn base64_fault(text: &[u8]) -> usize {
-    let mut rest = text.iter().enumerate().filter(|(_, byte)| !is_line_end(char::from(**byte)));
+fn base64_error_offset(text: &[u8]) -> usize {
+    let mut rest = text.iter().enumerate().filter(|(_, byte)| !is_newline(char::from(**byte)));
     let mut digits = 0;
-    while let Some((at, byte)) = rest.next() {
+    while let Some((offset, byte)) = rest.next() {
         match byte {
             b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'+' | b'/' => digits = (digits + 1) % 4,
-            b'=' if digits == 3 => return rest.next().map_or(text.len(), |(at, _)| at),
+            b'=' if digits == 3 => return rest.next().map_or(text.len(), |(offset, _)| offset),
             b'=' if digits == 2 => {
                 return match rest.next() {
-                    Some((_, b'=')) => rest.next().map_or(text.len(), |(at, _)| at),
-                    Some((at, _)) => at - 1,
+                    Some((_, b'=')) => rest.next().map_or(text.len(), |(offset, _)| offset),
+                    Some((offset, _)) => offset - 1,
                     None => text.len(),
                 };
             }
-            _ => return at,
+            _ => return offset,
         }
     }
     text.len() - digits
@@ -254,7 +254,7 @@ macro_rules! request {
             fn merge(
                 &mut self,
                 node: $crate::dto::scan::Node,
-                place: &mut $crate::dto::decode::FieldPath,
+                field_path: &mut $crate::dto::decode::FieldPath,
             ) -> Result<(), $crate::dto::decode::DecodeError> {
                 use $crate::dto::scan::Node;
                 match node {
@@ -263,11 +263,11 @@ macro_rules! request {
                         for (key, value) in members {
                             $(
                                 if key.eq_ignore_ascii_case(stringify!($field)) {
-                                    place.enter($go, $crate::dto::decode::last!(stringify!($field) $(, $path)?));
-                                    let merged = $crate::dto::decode::Decode::merge(&mut self.$field, value, place);
-                                    $( let merged = merged.map_err(|err| err.of_kind($kind)); )?
+                                    field_path.enter($go, $crate::dto::decode::last!(stringify!($field) $(, $path)?));
+                                    let merged = $crate::dto::decode::Decode::merge(&mut self.$field, value, field_path);
+                                    $( let merged = merged.map_err(|err| err.with_type_name($kind)); )?
                                     merged?;
-                                    place.leave();
+                                    field_path.leave();
                                     continue;
                                 }
                             )*
@@ -276,7 +276,7 @@ macro_rules! request {
                     }
                     other => {
                         use $crate::dto::decode::last;
-                        Err(place.mismatch(&other, last!(concat!(last!("api" $(, $package)?), ".", $go) $(, concat!($($fields),+))?)))
+                        Err(field_path.mismatch(&other, last!(concat!(last!("api" $(, $package)?), ".", $go) $(, concat!($($fields),+))?)))
                     }
                 }
             }
@@ -301,20 +301,21 @@ mod tests {
     use super::*;
     use crate::dto::{MessageSend, SystemUids, UpdateToken};
 
-    fn fails<T: Decode + std::fmt::Debug>(body: &str) -> String {
+    fn decode_error<T: Decode + std::fmt::Debug>(body: &str) -> String {
         decode::<T>(body.as_bytes()).unwrap_err().to_string()
     }
 
     #[test]
-    fn names_match_whatever_their_case_and_the_last_wins() {
-        let r: UpdateToken = decode(br#"{"UID":"a","uid":"b","Token":"t","x":{"y":[1,{}]},"device_flag":2,"device_flag":1}"#).unwrap();
-        assert_eq!(r, UpdateToken { uid: "b".into(), token: "t".into(), device_flag: 1, device_level: 0 });
+    fn field_names_are_case_insensitive_and_last_wins() {
+        let request: UpdateToken =
+            decode(br#"{"UID":"a","uid":"b","Token":"t","x":{"y":[1,{}]},"device_flag":2,"device_flag":1}"#).unwrap();
+        assert_eq!(request, UpdateToken { uid: "b".into(), token: "t".into(), device_flag: 1, device_level: 0 });
     }
 
     #[test]
-    fn null_leaves_what_is_there() {
-        let r: UpdateToken = decode(br#"{"uid":"a","uid":null,"token":null}"#).unwrap();
-        assert_eq!(r, UpdateToken { uid: "a".into(), ..UpdateToken::default() });
+    fn null_keeps_the_previous_value() {
+        let request: UpdateToken = decode(br#"{"uid":"a","uid":null,"token":null}"#).unwrap();
+        assert_eq!(request, UpdateToken { uid: "a".into(), ..UpdateToken::default() });
         assert_eq!(decode::<UpdateToken>(b"null"), Ok(UpdateToken::default()));
         let list: Vec<String> = decode(br#"["a",null,"b"]"#).unwrap();
         assert_eq!(list, ["a", "", "b"]);
@@ -322,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_kinds_have_the_texts_of_the_original() {
+    fn type_errors_match_the_original() {
         for (body, text) in [
             (r#"{"uid":1}"#, "json: cannot unmarshal number into Go struct field UpdateTokenReq.uid of type string"),
             (
@@ -348,20 +349,20 @@ mod tests {
             (r#"[]"#, "json: cannot unmarshal array into Go value of type api.UpdateTokenReq"),
             (r#""#, "EOF"),
         ] {
-            assert_eq!(fails::<UpdateToken>(body), text, "{body}");
+            assert_eq!(decode_error::<UpdateToken>(body), text, "{body}");
         }
-        assert_eq!(fails::<Vec<String>>("{}"), "json: cannot unmarshal object into Go value of type []string");
-        let unnamed = r#"json: cannot unmarshal array into Go value of type struct { UIDs []string "json:\"uids\"" }"#;
-        assert_eq!(fails::<SystemUids>("[]"), unnamed);
+        assert_eq!(decode_error::<Vec<String>>("{}"), "json: cannot unmarshal object into Go value of type []string");
+        let anonymous_error = r#"json: cannot unmarshal array into Go value of type struct { UIDs []string "json:\"uids\"" }"#;
+        assert_eq!(decode_error::<SystemUids>("[]"), anonymous_error);
         assert_eq!(
-            fails::<MessageSend>(r#"{"header":{"no_persist":true}}"#),
+            decode_error::<MessageSend>(r#"{"header":{"no_persist":true}}"#),
             "json: cannot unmarshal bool into Go struct field MessageHeader.header.no_persist of type int"
         );
     }
 
     #[test]
-    fn base64_breaks_off_where_the_original_says() {
-        for (text, at) in [
+    fn base64_error_offsets_match_the_original() {
+        for (text, offset) in [
             ("a*==", 1),
             ("aGk", 0),
             ("aGVsbG8", 4),
@@ -374,7 +375,7 @@ mod tests {
             ("-_-_", 0),
         ] {
             let body = format!("{{\"payload\":\"{text}\"}}");
-            assert_eq!(fails::<MessageSend>(&body), format!("illegal base64 data at input byte {at}"), "{text}");
+            assert_eq!(decode_error::<MessageSend>(&body), format!("illegal base64 data at input byte {offset}"), "{text}");
         }
         for text in ["eB==", "e\\r\\nQ=\\n=\\n"] {
             let request: MessageSend = decode(format!("{{\"payload\":\"{text}\"}}").as_bytes()).unwrap();
@@ -384,8 +385,8 @@ mod tests {
 
     #[test]
     fn payloads_are_base64_and_nested_objects_merge() {
-        let r: MessageSend = decode(br#"{"payload":"aGk=","header":{"red_dot":1},"header":{"sync_once":1}}"#).unwrap();
-        assert_eq!(r.payload, Blob(b"hi".to_vec()));
-        assert_eq!((r.header.red_dot, r.header.sync_once, r.header.no_persist), (1, 1, 0));
+        let request: MessageSend = decode(br#"{"payload":"aGk=","header":{"red_dot":1},"header":{"sync_once":1}}"#).unwrap();
+        assert_eq!(request.payload, Blob(b"hi".to_vec()));
+        assert_eq!((request.header.red_dot, request.header.sync_once, request.header.no_persist), (1, 1, 0));
     }
 }

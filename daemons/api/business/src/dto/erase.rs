@@ -1,4 +1,4 @@
-//! Erasure of a person's data (`docs/protocol/http.md` §4).
+//! Erasure of a user's data (`docs/protocol/http.md` §4).
 
 use serde::Serialize;
 
@@ -25,13 +25,13 @@ pub struct Erased {
     pub done: bool,
     /// Time of the first request. Unit: s since 1970.
     pub asked: i64,
-    /// Time at which the erasure ended. 0: not yet. Backups from before this time still contain the person's data. Unit: s since 1970.
+    /// Time at which the erasure ended. 0: not yet. Backups from before this time still contain the user's data. Unit: s since 1970.
     pub finished: i64,
-    /// Deleted messages: those that the person wrote, and replies that only this person could read.
+    /// Deleted messages: those that the user wrote, and replies that only this user could read.
     pub messages: u64,
     /// Channels in which messages were deleted.
     pub channels: u64,
-    /// Lists that contained the person: members, deny lists, allow lists, system accounts, plugins.
+    /// Lists that contained the user: members, deny lists, allow lists, system accounts, plugins.
     pub lists: u64,
     /// Devices with a token, or signed out.
     pub devices: u64,

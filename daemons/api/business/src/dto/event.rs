@@ -4,9 +4,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Serialize, Serializer};
 
-use super::AskedId;
+use super::RequestedId;
 use super::decode::{DecodeError, decode, request};
-use super::json::{Json, Texts, member};
+use super::json::{Json, StringMap, raw_member};
 
 request! {
     /// `POST /message/event`.
@@ -22,9 +22,9 @@ request! {
         /// Sender. If it is empty, the sender of the message is used.
         from_uid: String,
         /// Message id, as text or as a number. If it is 0, the message is found by `client_msg_no`.
-        message_id: AskedId as "int64",
-        /// The message id under the name that it has in answers. It takes precedence over `message_id`.
-        message_idstr: Option<AskedId>,
+        message_id: RequestedId as "int64",
+        /// The message id under the name that it has in responses. It takes precedence over `message_id`.
+        message_idstr: Option<RequestedId>,
         /// Client number of the message.
         #[schema(min_length = 1)]
         client_msg_no: String,
@@ -45,7 +45,7 @@ request! {
         payload: Json,
         /// Not used.
         #[schema(value_type = std::collections::HashMap<String, String>)]
-        headers: Texts,
+        headers: StringMap,
     }
 }
 
@@ -54,8 +54,8 @@ impl MessageEvent {
     ///
     /// # Errors
     /// [`DecodeError`].
-    pub fn read(body: &[u8]) -> Result<Self, DecodeError> {
-        Ok(Self { payload: member(body, "payload"), ..decode(body)? })
+    pub fn parse(body: &[u8]) -> Result<Self, DecodeError> {
+        Ok(Self { payload: raw_member(body, "payload"), ..decode(body)? })
     }
 }
 
@@ -85,7 +85,7 @@ request! {
     }
 }
 
-/// Answer with data.
+/// Response with data.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct WithData<T> {
     /// Always 200.
@@ -95,7 +95,7 @@ pub struct WithData<T> {
 }
 
 impl<T> WithData<T> {
-    /// An answer with this data.
+    /// A response with this data.
     pub fn new(data: T) -> Self {
         Self { status: 200, data }
     }

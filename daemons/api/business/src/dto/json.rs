@@ -16,7 +16,7 @@ use super::scan::Node;
 pub struct Json(pub String);
 
 impl Decode for Json {
-    /// Accepts every value, but stores nothing. The caller gets the JSON text with [`member`].
+    /// Accepts every value, but stores nothing. The caller gets the JSON text with [`raw_member`].
     fn merge(&mut self, _: Node, _: &mut FieldPath) -> Result<(), DecodeError> {
         Ok(())
     }
@@ -30,16 +30,16 @@ impl Serialize for Json {
 
 /// Returns a member of the object in a body, exactly as the caller wrote it. If the member is given several times, the last one counts, as in
 /// [`super::decode()`].
-pub fn member(body: &[u8], name: &str) -> Json {
+pub fn raw_member(body: &[u8], name: &str) -> Json {
     let body = String::from_utf8_lossy(body);
     // Everything after the object is ignored.
-    let found = serde_json::Deserializer::from_str(&body).deserialize_map(Last(name));
+    let found = serde_json::Deserializer::from_str(&body).deserialize_map(LastMemberVisitor(name));
     Json(found.ok().flatten().map(|value| value.get().to_owned()).unwrap_or_default())
 }
 
-struct Last<'a>(&'a str);
+struct LastMemberVisitor<'a>(&'a str);
 
-impl<'de> Visitor<'de> for Last<'_> {
+impl<'de> Visitor<'de> for LastMemberVisitor<'_> {
     type Value = Option<&'de RawValue>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -58,29 +58,29 @@ impl<'de> Visitor<'de> for Last<'_> {
     }
 }
 
-/// An object with any members. Only its type is checked. The caller gets the JSON text with [`member`].
+/// An object with any members. Only its type is checked. The caller gets the JSON text with [`raw_member`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Members;
+pub struct AnyObject;
 
-impl Decode for Members {
-    fn merge(&mut self, node: Node, place: &mut FieldPath) -> Result<(), DecodeError> {
+impl Decode for AnyObject {
+    fn merge(&mut self, node: Node, field_path: &mut FieldPath) -> Result<(), DecodeError> {
         match node {
             Node::Null | Node::Object(_) => Ok(()),
-            other => Err(place.mismatch(&other, "map[string]interface {}")),
+            other => Err(field_path.mismatch(&other, "map[string]interface {}")),
         }
     }
 }
 
 /// Object whose members are texts. It is checked, but not used.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Texts;
+pub struct StringMap;
 
-impl Decode for Texts {
-    fn merge(&mut self, node: Node, place: &mut FieldPath) -> Result<(), DecodeError> {
+impl Decode for StringMap {
+    fn merge(&mut self, node: Node, field_path: &mut FieldPath) -> Result<(), DecodeError> {
         match node {
             Node::Null => Ok(()),
-            Node::Object(members) => members.into_iter().try_for_each(|(_, value)| String::new().merge(value, place)),
-            other => Err(place.mismatch(&other, "map[string]string")),
+            Node::Object(members) => members.into_iter().try_for_each(|(_, value)| String::new().merge(value, field_path)),
+            other => Err(field_path.mismatch(&other, "map[string]string")),
         }
     }
 }
@@ -91,16 +91,19 @@ mod tests {
     use crate::dto::{PluginConfig, decode};
 
     #[test]
-    fn members_keep_their_text() {
-        let of = |body: &str| member(body.as_bytes(), "payload").0;
-        assert_eq!(of(r#"{"payload": {"a" : 1.0, "b":"\u4f60"}, "x":[{}]} behind"#), r#"{"a" : 1.0, "b":"\u4f60"}"#);
-        assert_eq!(of(r#"{"payload":1,"PayLoad":"x"}"#), r#""x""#);
-        assert_eq!((of(r#"{"payload":null}"#), of("{}"), of("[]"), of("")), ("null".into(), String::new(), String::new(), String::new()));
+    fn raw_member_preserves_the_json_text() {
+        let payload_in = |body: &str| raw_member(body.as_bytes(), "payload").0;
+        assert_eq!(payload_in(r#"{"payload": {"a" : 1.0, "b":"\u4f60"}, "x":[{}]} behind"#), r#"{"a" : 1.0, "b":"\u4f60"}"#);
+        assert_eq!(payload_in(r#"{"payload":1,"PayLoad":"x"}"#), r#""x""#);
+        assert_eq!(
+            (payload_in(r#"{"payload":null}"#), payload_in("{}"), payload_in("[]"), payload_in("")),
+            ("null".into(), String::new(), String::new(), String::new())
+        );
         assert_eq!(serde_json::to_string(&Json(r#"{"a" : 1}"#.into())).unwrap(), r#"{"a" : 1}"#);
     }
 
     #[test]
-    fn a_configuration_is_an_object() {
+    fn plugin_config_must_be_an_object() {
         let read = |body: &str| decode::<PluginConfig>(body.as_bytes()).map(|_| ()).map_err(|err| err.to_string());
         assert_eq!((read(r#"{"config":null}"#), read(r#"{"config":{"a":[1]}}"#)), (Ok(()), Ok(())));
         let text = "json: cannot unmarshal number into Go struct field .config of type map[string]interface {}";

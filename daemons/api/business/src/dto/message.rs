@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Serialize, Serializer};
-use wk_link::record::Stored;
+use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1::MessageChange;
 use wk_types::{ChannelType, SYSTEM_UID};
 
@@ -70,7 +70,7 @@ pub struct MessageResp {
     pub change: MessageChange,
 }
 
-/// Answer about one message. COMPAT: a missing message is answered with HTTP 200 and the status 404 in the body.
+/// Response about one message. COMPAT: a missing message is reported with HTTP 200 and the status 404 in the body.
 #[derive(Debug, Clone, Serialize, utoipa::ToSchema)]
 #[serde(untagged)]
 pub enum FoundMessage {
@@ -86,15 +86,15 @@ fn base64<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error>
 
 impl MessageResp {
     /// A stored message of the channel with this internal id.
-    pub fn new(channel_id: &str, channel_type: ChannelType, stored: &Stored<'_>) -> Self {
-        let from_uid = if stored.message.from_uid == SYSTEM_UID { "" } else { stored.message.from_uid };
-        let channel_id = outward_id(channel_id, channel_type, from_uid);
-        Self { from_uid: from_uid.to_owned(), ..Self::as_sent(channel_id, channel_type, stored) }
+    pub fn new(channel_id: &str, channel_type: ChannelType, stored_message: &StoredMessage<'_>) -> Self {
+        let from_uid = if stored_message.message.from_uid == SYSTEM_UID { "" } else { stored_message.message.from_uid };
+        let channel_id = external_channel_id(channel_id, channel_type, from_uid);
+        Self { from_uid: from_uid.to_owned(), ..Self::from_stored_verbatim(channel_id, channel_type, stored_message) }
     }
 
     /// Converts a message, and leaves the channel id and the sender's uid unchanged.
-    pub fn as_sent(channel_id: &str, channel_type: ChannelType, stored: &Stored<'_>) -> Self {
-        let message = &stored.message;
+    pub fn from_stored_verbatim(channel_id: &str, channel_type: ChannelType, stored_message: &StoredMessage<'_>) -> Self {
+        let message = &stored_message.message;
         let flag = |bit: u8| u8::from(message.flags & bit != 0);
         Self {
             header: Header { no_persist: flag(1), red_dot: flag(2), sync_once: flag(4) },
@@ -103,25 +103,25 @@ impl MessageResp {
             message_idstr: message.message_id.to_string(),
             client_msg_no: message.client_msg_no.to_owned(),
             stream: None,
-            message_seq: stored.message_seq,
+            message_seq: stored_message.message_seq,
             from_uid: message.from_uid.to_owned(),
             channel_id: channel_id.to_owned(),
             channel_type: channel_type.0,
             topic: message.topic.to_owned(),
             expire: message.expire,
-            timestamp: i32::try_from(stored.timestamp_s).unwrap_or(i32::MAX),
+            timestamp: i32::try_from(stored_message.timestamp_s).unwrap_or(i32::MAX),
             payload: message.payload.to_vec(),
-            version: stored.edited.map(|edited| edited.version.to_string()),
-            updated_at_ms: stored.edited.map(|edited| edited.time_ms),
+            version: stored_message.last_edit.map(|last_edit| last_edit.version.to_string()),
+            updated_at_ms: stored_message.last_edit.map(|last_edit| last_edit.time_ms),
             is_from_client: message.client_seq != 0,
-            change: stored.edited.map(|edited| edited.change).unwrap_or_default(),
+            change: stored_message.last_edit.map(|last_edit| last_edit.change).unwrap_or_default(),
         }
     }
 }
 
-/// Returns the channel id for answers. COMPAT: for a person channel `a@b`, this is the last part that differs from `from_uid`. For the system account
+/// Returns the channel id for responses. COMPAT: for a person channel `a@b`, this is the last part that differs from `from_uid`. For the system account
 /// `from_uid` is empty, so the result is always `b`. In a command channel, `b` keeps its suffix.
-fn outward_id<'a>(channel_id: &'a str, channel_type: ChannelType, from_uid: &str) -> &'a str {
+fn external_channel_id<'a>(channel_id: &'a str, channel_type: ChannelType, from_uid: &str) -> &'a str {
     if channel_type != ChannelType::PERSON || !channel_id.contains('@') {
         return channel_id;
     }
@@ -134,7 +134,7 @@ mod tests {
 
     use super::*;
 
-    fn message<'a>(from_uid: &'a str, flags: u8, payload: &'a [u8]) -> Stored<'a> {
+    fn message<'a>(from_uid: &'a str, flags: u8, payload: &'a [u8]) -> StoredMessage<'a> {
         let message = Message {
             message_id: 9_007_199_254_740_993,
             flags,
@@ -147,11 +147,11 @@ mod tests {
             stream_no: "",
             payload,
         };
-        Stored { message_seq: 3, timestamp_s: 1_700_000_000, message, edited: None }
+        StoredMessage { message_seq: 3, timestamp_s: 1_700_000_000, message, last_edit: None }
     }
 
     #[test]
-    fn fields_and_their_order() {
+    fn serializes_fields_in_the_order_of_the_original() {
         let resp = MessageResp::new("u2@u1", ChannelType::PERSON, &message("u1", 2, b"hi"));
         assert_eq!(
             serde_json::to_string(&resp).unwrap(),

@@ -1,8 +1,8 @@
-//! Answers for operators of a node (`docs/protocol/http.md` §9).
+//! Responses for operators of a node (`docs/protocol/http.md` §9).
 
 use serde::Serialize;
 
-/// Answer of `/connz`.
+/// Response of `/connz`.
 #[derive(Debug, Clone, Serialize, PartialEq, utoipa::ToSchema)]
 pub struct ConnectionList {
     /// One page.
@@ -66,7 +66,7 @@ pub struct ConnectionInfo {
     pub node_id: u16,
 }
 
-/// Answer of `/varz`.
+/// Response of `/varz`.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, utoipa::ToSchema)]
 pub struct Variables {
     /// Number of the node.
@@ -130,7 +130,7 @@ pub struct Variables {
     pub conversation_cache_count: u8,
 }
 
-/// Answer of `/varz/setting`: which features are enabled. Each value is 0 or 1.
+/// Response of `/varz/setting`: which features are enabled. Each value is 0 or 1.
 #[derive(Debug, Clone, Copy, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct Switches {
     /// Logs.
@@ -150,10 +150,10 @@ pub struct LogSwitches {
     pub loki_on: u8,
 }
 
-/// Answer of `/migrate/result`. It is constant, because this server does not have the original's migration from older versions.
+/// Response of `/migrate/result`. It is constant, because this server does not have the original's migration from older versions.
 #[derive(Debug, Clone, Copy, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct MigrationState {
-    /// COMPAT: the original answers `running` if no migration was configured.
+    /// COMPAT: the original returns `running` if no migration was configured.
     pub status: &'static str,
     /// Empty.
     pub step: &'static str,

@@ -1,4 +1,4 @@
-//! Request and answer of an operator's sign-in.
+//! Request and response of an operator's sign-in.
 
 use serde::Serialize;
 

@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use super::Json;
 use super::decode::request;
-use super::json::Members;
+use super::json::AnyObject;
 
 request! {
     /// `POST /plugin/{bind,unbind}`, `/user/update_plugin_no`.
@@ -25,7 +25,7 @@ request! {
     PluginConfig as "" {
         /// New configuration, which replaces the old one. The value `******` leaves a secret unchanged.
         #[schema(value_type = std::collections::HashMap<String, serde_json::Value>)]
-        config: Members,
+        config: AnyObject,
         /// Node on which the plugin runs.
         #[schema(minimum = 1)]
         node_id: u64,
@@ -68,7 +68,7 @@ request! {
     }
 }
 
-/// Answer of `/pluginconfig/{no}`.
+/// Response of `/pluginconfig/{no}`.
 #[derive(Debug, Clone, Copy, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct Configured {
     /// Always 200.
@@ -77,7 +77,7 @@ pub struct Configured {
     pub pushed: bool,
 }
 
-/// Answer of `/plugin/install`.
+/// Response of `/plugin/install`.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct InstalledPlugin {
     /// Always 200.

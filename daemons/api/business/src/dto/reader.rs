@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use super::decode::request;
 
-/// Answer of `GET /channel/readers`.
+/// Response of `GET /channel/readers`.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct Readers {
     /// Always 200.
@@ -55,7 +55,7 @@ request! {
     }
 }
 
-/// Answer of `POST /message/readers`.
+/// Response of `POST /message/readers`.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct CountedReaders {
     /// Always 200.

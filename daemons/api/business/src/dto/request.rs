@@ -1,6 +1,6 @@
 //! Bodies of the requests. Flags are the integers 0 and 1.
 
-use super::AskedId;
+use super::RequestedId;
 use super::decode::{Blob, request};
 
 request! {
@@ -327,10 +327,10 @@ request! {
         /// Sequences.
         message_seqs: Vec<u32>,
         /// Ids, as text or as numbers. A number that may have been rounded is refused when it could mean several messages.
-        message_ids: Vec<AskedId>,
-        /// More ids. The name matches `message_idstr` in answers.
+        message_ids: Vec<RequestedId>,
+        /// More ids. The name matches `message_idstr` in responses.
         #[schema(required = false)]
-        message_idstrs: Vec<AskedId>,
+        message_idstrs: Vec<RequestedId>,
         /// Client numbers of the messages.
         client_msg_nos: Vec<String>,
     }
@@ -349,9 +349,9 @@ request! {
         #[schema(minimum = 1)]
         channel_type: u8,
         /// Id, as text or as a number. A number that may have been rounded is refused when it could mean several messages.
-        message_id: AskedId as "int64",
-        /// The message id under the name that it has in answers. It takes precedence over `message_id`.
-        message_idstr: Option<AskedId>,
+        message_id: RequestedId as "int64",
+        /// The message id under the name that it has in responses. It takes precedence over `message_id`.
+        message_idstr: Option<RequestedId>,
         /// Client number of the message.
         client_msg_no: String,
     }

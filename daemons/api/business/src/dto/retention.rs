@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::AskedId;
+use super::RequestedId;
 use super::decode::request;
 
 request! {
@@ -20,10 +20,10 @@ request! {
         /// Sequences.
         message_seqs: Vec<u32>,
         /// Ids, as text or as numbers. A number that may have been rounded is refused when it could mean several messages.
-        message_ids: Vec<AskedId>,
-        /// More ids. The name matches `message_idstr` in answers.
+        message_ids: Vec<RequestedId>,
+        /// More ids. The name matches `message_idstr` in responses.
         #[schema(required = false)]
-        message_idstrs: Vec<AskedId>,
+        message_idstrs: Vec<RequestedId>,
         /// Client numbers of the messages.
         client_msg_nos: Vec<String>,
     }
@@ -85,7 +85,7 @@ pub struct Limits {
     pub max_bytes: Option<u64>,
 }
 
-/// Answer of `GET /channel/retention`.
+/// Response of `GET /channel/retention`.
 #[derive(Debug, Clone, Copy, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct ChannelLimits {
     /// Always 200.

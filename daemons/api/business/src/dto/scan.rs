@@ -32,18 +32,18 @@ pub enum ScanError {
     Empty,
     /// The input ends inside a value.
     #[error("unexpected EOF")]
-    Cut,
+    UnexpectedEof,
     /// An unexpected byte.
-    #[error("invalid character {} {context}", Quoted(*byte))]
-    Byte {
+    #[error("invalid character {} {context}", QuotedByte(*byte))]
+    UnexpectedByte {
         /// The byte.
         byte: u8,
         /// Position of the byte in the syntax.
         context: &'static str,
     },
     /// A byte inside `true`, `false` or `null`.
-    #[error("invalid character {} in literal {literal} (expecting {})", Quoted(*byte), Quoted(*expected))]
-    Literal {
+    #[error("invalid character {} in literal {literal} (expecting {})", QuotedByte(*byte), QuotedByte(*expected))]
+    InvalidLiteral {
         /// The byte.
         byte: u8,
         /// The literal.
@@ -53,16 +53,16 @@ pub enum ScanError {
     },
     /// More than [`JSON_DEPTH_MAX`] levels.
     #[error("exceeded max depth")]
-    Depth,
+    TooDeep,
     /// More than [`JSON_VALUES_MAX`] values.
     #[error("at most {JSON_VALUES_MAX} values in one request: send long lists in parts")]
-    Many,
+    TooManyValues,
 }
 
 /// A byte between single quotes, escaped as Go does.
-struct Quoted(u8);
+struct QuotedByte(u8);
 
-impl fmt::Display for Quoted {
+impl fmt::Display for QuotedByte {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             b'\'' => f.write_str("'\\''"),
@@ -95,37 +95,37 @@ pub fn scan(bytes: &[u8]) -> Result<Node, ScanError> {
 /// # Errors
 /// [`ScanError`].
 pub fn scan_first(bytes: &[u8]) -> Result<(Node, &[u8]), ScanError> {
-    let mut scanner = Scanner { bytes, at: 0, halves: 0 };
+    let mut scanner = Scanner { bytes, pos: 0, half_values: 0 };
     scanner.skip_space();
     if scanner.peek().is_none() {
         return Err(ScanError::Empty);
     }
     let node = scanner.value(0)?;
     scanner.skip_space();
-    Ok((node, bytes.get(scanner.at..).unwrap_or_default()))
+    Ok((node, bytes.get(scanner.pos..).unwrap_or_default()))
 }
 
 struct Scanner<'a> {
     bytes: &'a [u8],
-    at: usize,
+    pos: usize,
     /// Number of values so far, counted in halves. A string counts as half a value, so that the uids of the largest groups fit into the limit.
-    halves: usize,
+    half_values: usize,
 }
 
 impl Scanner<'_> {
     fn peek(&self) -> Option<u8> {
-        self.bytes.get(self.at).copied()
+        self.bytes.get(self.pos).copied()
     }
 
     fn next(&mut self) -> Result<u8, ScanError> {
-        let byte = self.peek().ok_or(ScanError::Cut)?;
-        self.at += 1;
+        let byte = self.peek().ok_or(ScanError::UnexpectedEof)?;
+        self.pos += 1;
         Ok(byte)
     }
 
     fn skip_space(&mut self) {
         while matches!(self.peek(), Some(b' ' | b'\t' | b'\r' | b'\n')) {
-            self.at += 1;
+            self.pos += 1;
         }
     }
 
@@ -137,22 +137,22 @@ impl Scanner<'_> {
 
     fn value(&mut self, depth: usize) -> Result<Node, ScanError> {
         if depth > JSON_DEPTH_MAX {
-            return Err(ScanError::Depth);
+            return Err(ScanError::TooDeep);
         }
         let token = self.next_token()?;
-        self.halves += if token == b'"' { 1 } else { 2 };
-        if self.halves > 2 * JSON_VALUES_MAX {
-            return Err(ScanError::Many);
+        self.half_values += if token == b'"' { 1 } else { 2 };
+        if self.half_values > 2 * JSON_VALUES_MAX {
+            return Err(ScanError::TooManyValues);
         }
         match token {
             b'{' => self.object(depth),
             b'[' => self.list(depth),
-            b'"' => Ok(Node::Text(self.text()?)),
+            b'"' => Ok(Node::Text(self.string()?)),
             b't' => self.literal("true", Node::Bool(true)),
             b'f' => self.literal("false", Node::Bool(false)),
             b'n' => self.literal("null", Node::Null),
             first @ (b'-' | b'0'..=b'9') => self.number(first),
-            byte => Err(ScanError::Byte { byte, context: "looking for beginning of value" }),
+            byte => Err(ScanError::UnexpectedByte { byte, context: "looking for beginning of value" }),
         }
     }
 
@@ -160,7 +160,7 @@ impl Scanner<'_> {
         for expected in literal.bytes().skip(1) {
             let byte = self.next()?;
             if byte != expected {
-                return Err(ScanError::Literal { byte, literal, expected });
+                return Err(ScanError::InvalidLiteral { byte, literal, expected });
             }
         }
         Ok(node)
@@ -174,18 +174,18 @@ impl Scanner<'_> {
         }
         loop {
             if token != b'"' {
-                return Err(ScanError::Byte { byte: token, context: "looking for beginning of object key string" });
+                return Err(ScanError::UnexpectedByte { byte: token, context: "looking for beginning of object key string" });
             }
-            let key = self.text()?;
+            let key = self.string()?;
             match self.next_token()? {
                 b':' => {}
-                byte => return Err(ScanError::Byte { byte, context: "after object key" }),
+                byte => return Err(ScanError::UnexpectedByte { byte, context: "after object key" }),
             }
             members.push((key, self.value(depth + 1)?));
             match self.next_token()? {
                 b',' => token = self.next_token()?,
                 b'}' => return Ok(Node::Object(members)),
-                byte => return Err(ScanError::Byte { byte, context: "after object key:value pair" }),
+                byte => return Err(ScanError::UnexpectedByte { byte, context: "after object key:value pair" }),
             }
         }
     }
@@ -194,7 +194,7 @@ impl Scanner<'_> {
         let mut items = Vec::new();
         self.skip_space();
         if self.peek() == Some(b']') {
-            self.at += 1;
+            self.pos += 1;
             return Ok(Node::List(items));
         }
         if let Some(bytes) = self.byte_list() {
@@ -205,91 +205,91 @@ impl Scanner<'_> {
             match self.next_token()? {
                 b',' => {}
                 b']' => return Ok(Node::List(items)),
-                byte => return Err(ScanError::Byte { byte, context: "after array element" }),
+                byte => return Err(ScanError::UnexpectedByte { byte, context: "after array element" }),
             }
         }
     }
 
     /// Reads the rest of a list of byte values. `None`: the list has other values. Then nothing was read.
     fn byte_list(&mut self) -> Option<Vec<u8>> {
-        let (begin, mut bytes) = (self.at, Vec::new());
+        let (start, mut bytes) = (self.pos, Vec::new());
         loop {
             self.skip_space();
-            let digits = self.at;
-            self.digits();
-            let text = self.bytes.get(digits..self.at).unwrap_or_default();
+            let digits_start = self.pos;
+            self.skip_digits();
+            let text = self.bytes.get(digits_start..self.pos).unwrap_or_default();
             let byte =
                 std::str::from_utf8(text).ok().filter(|text| *text == "0" || !text.starts_with('0')).and_then(|text| text.parse().ok());
             self.skip_space();
             match (byte, self.peek()) {
                 (Some(byte), Some(b',' | b']')) => bytes.push(byte),
                 _ => {
-                    self.at = begin;
+                    self.pos = start;
                     return None;
                 }
             }
-            self.at += 1;
-            if self.bytes.get(self.at - 1) == Some(&b']') {
+            self.pos += 1;
+            if self.bytes.get(self.pos - 1) == Some(&b']') {
                 return Some(bytes);
             }
         }
     }
 
     fn number(&mut self, first: u8) -> Result<Node, ScanError> {
-        let start = self.at - 1;
-        let lead = if first == b'-' { self.digit("in numeric literal")? } else { first };
-        if lead != b'0' {
-            self.digits();
+        let start = self.pos - 1;
+        let first_digit = if first == b'-' { self.expect_digit("in numeric literal")? } else { first };
+        if first_digit != b'0' {
+            self.skip_digits();
         }
         if self.peek() == Some(b'.') {
-            self.at += 1;
-            self.digit("after decimal point in numeric literal")?;
-            self.digits();
+            self.pos += 1;
+            self.expect_digit("after decimal point in numeric literal")?;
+            self.skip_digits();
         }
         if matches!(self.peek(), Some(b'e' | b'E')) {
-            self.at += 1;
+            self.pos += 1;
             if matches!(self.peek(), Some(b'+' | b'-')) {
-                self.at += 1;
+                self.pos += 1;
             }
-            self.digit("in exponent of numeric literal")?;
-            self.digits();
+            self.expect_digit("in exponent of numeric literal")?;
+            self.skip_digits();
         }
-        let text = self.bytes.get(start..self.at).unwrap_or_default();
+        let text = self.bytes.get(start..self.pos).unwrap_or_default();
         Ok(Node::Number(String::from_utf8_lossy(text).into()))
     }
 
-    fn digit(&mut self, context: &'static str) -> Result<u8, ScanError> {
+    fn expect_digit(&mut self, context: &'static str) -> Result<u8, ScanError> {
         match self.next()? {
             byte @ b'0'..=b'9' => Ok(byte),
-            byte => Err(ScanError::Byte { byte, context }),
+            byte => Err(ScanError::UnexpectedByte { byte, context }),
         }
     }
 
-    fn digits(&mut self) {
+    fn skip_digits(&mut self) {
         while matches!(self.peek(), Some(b'0'..=b'9')) {
-            self.at += 1;
+            self.pos += 1;
         }
     }
 
     /// Reads a string after its opening quote. Bytes that are not UTF-8 become U+FFFD.
-    fn text(&mut self) -> Result<String, ScanError> {
+    fn string(&mut self) -> Result<String, ScanError> {
         let mut out = Vec::new();
         loop {
-            let start = self.at;
+            let start = self.pos;
             while matches!(self.peek(), Some(b) if b >= 0x20 && b != b'"' && b != b'\\') {
-                self.at += 1;
+                self.pos += 1;
             }
-            out.extend_from_slice(self.bytes.get(start..self.at).unwrap_or_default());
+            out.extend_from_slice(self.bytes.get(start..self.pos).unwrap_or_default());
             match self.next()? {
-                b'"' => return Ok(lossy(out)),
+                b'"' => return Ok(into_string_lossy(out)),
                 b'\\' => self.escape(&mut out)?,
-                byte => return Err(ScanError::Byte { byte, context: "in string literal" }),
+                byte => return Err(ScanError::UnexpectedByte { byte, context: "in string literal" }),
             }
         }
     }
 
     fn escape(&mut self, out: &mut Vec<u8>) -> Result<(), ScanError> {
-        let plain = match self.next()? {
+        let unescaped = match self.next()? {
             byte @ (b'"' | b'\\' | b'/') => byte,
             b'b' => 0x08,
             b'f' => 0x0c,
@@ -297,45 +297,46 @@ impl Scanner<'_> {
             b'r' => b'\r',
             b't' => b'\t',
             b'u' => {
-                let unit = self.unit()?;
-                let c = self.after_unit(unit)?;
+                let unit = self.hex_code_unit()?;
+                let c = self.decode_utf16(unit)?;
                 out.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes());
                 return Ok(());
             }
-            byte => return Err(ScanError::Byte { byte, context: "in string escape code" }),
+            byte => return Err(ScanError::UnexpectedByte { byte, context: "in string escape code" }),
         };
-        out.push(plain);
+        out.push(unescaped);
         Ok(())
     }
 
     /// Returns the character that begins with this UTF-16 unit. A lone surrogate becomes U+FFFD.
-    fn after_unit(&mut self, unit: u32) -> Result<char, ScanError> {
-        if !(0xd800..0xdc00).contains(&unit) || self.bytes.get(self.at..self.at + 2) != Some(b"\\u") {
+    fn decode_utf16(&mut self, unit: u32) -> Result<char, ScanError> {
+        if !(0xd800..0xdc00).contains(&unit) || self.bytes.get(self.pos..self.pos + 2) != Some(b"\\u") {
             return Ok(char::from_u32(unit).unwrap_or(char::REPLACEMENT_CHARACTER));
         }
-        let before = self.at;
-        self.at += 2;
-        let low = self.unit()?;
+        let saved_pos = self.pos;
+        self.pos += 2;
+        let low = self.hex_code_unit()?;
         if (0xdc00..0xe000).contains(&low) {
             let c = 0x1_0000 + ((unit - 0xd800) << 10) + (low - 0xdc00);
             return Ok(char::from_u32(c).unwrap_or(char::REPLACEMENT_CHARACTER));
         }
-        self.at = before;
+        self.pos = saved_pos;
         Ok(char::REPLACEMENT_CHARACTER)
     }
 
-    fn unit(&mut self) -> Result<u32, ScanError> {
+    fn hex_code_unit(&mut self) -> Result<u32, ScanError> {
         let mut unit = 0;
         for _ in 0..4 {
             let byte = self.next()?;
-            let digit = char::from(byte).to_digit(16).ok_or(ScanError::Byte { byte, context: "in \\u hexadecimal character escape" })?;
+            let digit =
+                char::from(byte).to_digit(16).ok_or(ScanError::UnexpectedByte { byte, context: "in \\u hexadecimal character escape" })?;
             unit = unit << 4 | digit;
         }
         Ok(unit)
     }
 }
 
-fn lossy(bytes: Vec<u8>) -> String {
+fn into_string_lossy(bytes: Vec<u8>) -> String {
     match String::from_utf8(bytes) {
         Ok(text) => text,
         Err(err) => String::from_utf8_lossy(err.as_bytes()).into_owned(),
@@ -349,7 +350,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn error_texts_are_those_of_the_original() {
+    fn error_texts_match_the_original() {
         for (input, text) in [
             ("", "EOF"),
             (" \n", "EOF"),
@@ -378,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_the_first_value_is_ignored() {
+    fn ignores_input_after_the_first_value() {
         assert_eq!(scan(b" {} x"), Ok(Node::Object(vec![])));
         assert_eq!(scan(b"12x"), Ok(Node::Number("12".into())));
     }
@@ -395,18 +396,18 @@ mod tests {
     #[test]
     fn nesting_and_the_number_of_values_are_bounded() {
         let deep = "[".repeat(100_000);
-        assert_eq!(scan(deep.as_bytes()), Err(ScanError::Depth));
+        assert_eq!(scan(deep.as_bytes()), Err(ScanError::TooDeep));
         let list = |value: &str, count| format!("[{}{value}]", format!("{value},").repeat(count - 1));
         assert!(scan(list("256", JSON_VALUES_MAX - 1).as_bytes()).is_ok());
         for value in ["256", "[7]", "{\"a\":1}"] {
-            assert_eq!(scan(list(value, JSON_VALUES_MAX).as_bytes()), Err(ScanError::Many), "{value}");
+            assert_eq!(scan(list(value, JSON_VALUES_MAX).as_bytes()), Err(ScanError::TooManyValues), "{value}");
         }
         assert!(scan(list("\"a\"", 2 * JSON_VALUES_MAX - 2).as_bytes()).is_ok());
-        assert_eq!(scan(list("\"a\"", 2 * JSON_VALUES_MAX).as_bytes()), Err(ScanError::Many));
+        assert_eq!(scan(list("\"a\"", 2 * JSON_VALUES_MAX).as_bytes()), Err(ScanError::TooManyValues));
     }
 
     #[test]
-    fn byte_values_take_a_byte_each() {
+    fn byte_arrays_are_stored_compactly() {
         assert_eq!(scan(b"[0, 7 ,255\n]"), Ok(Node::Bytes(vec![0, 7, 255])));
         let many = format!("[{}7]", "7,".repeat(2 * JSON_VALUES_MAX));
         assert_eq!(scan(many.as_bytes()), Ok(Node::Bytes(vec![7; 2 * JSON_VALUES_MAX + 1])));
@@ -414,19 +415,19 @@ mod tests {
         for (text, items) in [("[7,256]", vec![number("7"), number("256")]), ("[1.0]", vec![number("1.0")]), ("[-1]", vec![number("-1")])] {
             assert_eq!(scan(text.as_bytes()), Ok(Node::List(items)), "{text}");
         }
-        for wrong in ["[01]", "[7,]", "[7 7]", "[7", "[,7]"] {
-            assert!(scan(wrong.as_bytes()).is_err(), "{wrong}");
+        for invalid in ["[01]", "[7,]", "[7 7]", "[7", "[,7]"] {
+            assert!(scan(invalid.as_bytes()).is_err(), "{invalid}");
         }
     }
 
     proptest! {
         #[test]
-        fn no_bytes_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_input_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             drop(scan(&bytes));
         }
 
         #[test]
-        fn agrees_with_serde_on_texts(text in ".*") {
+        fn strings_match_serde_json(text in ".*") {
             let json = serde_json::to_vec(&text).unwrap();
             prop_assert_eq!(scan(&json), Ok(Node::Text(text)));
         }

@@ -8,12 +8,12 @@ use super::decode::{Decode, DecodeError, FieldPath};
 use super::scan::{Node, ScanError, scan_first};
 
 /// Minimum similarity at which an unknown name counts as a misspelled known one, from 0 to 1.
-const ALIKE: f64 = 0.88;
+const SIMILARITY_MIN: f64 = 0.88;
 /// Maximum number of characters that an error quotes from a name.
-const QUOTED_MAX: usize = 40;
+const QUOTED_CHARS_MAX: usize = 40;
 /// Members that limit the effect of a request. Without them, all messages are deleted, or a ban never ends. If a request has such members and all of
 /// them are null, it is refused, because the caller has probably lost a value.
-const BOUNDS: [&str; 3] = ["before_seq", "before_time", "seconds"];
+const LIMITING_FIELDS: [&str; 3] = ["before_seq", "before_time", "seconds"];
 
 /// Members of a request.
 pub trait Fields {
@@ -29,10 +29,10 @@ pub enum StrictError {
     Scan(#[from] ScanError),
     /// The body is not an object, or something follows the object.
     #[error("expected one object and nothing behind it, as {{\"{0}\": …}}")]
-    Shape(&'static str),
+    NotAnObject(&'static str),
     /// No member has this name.
     #[error("unknown name {name:?}{hint}")]
-    Unknown {
+    UnknownField {
         /// Name in the request.
         name: String,
         /// Similar known name, or all known names.
@@ -40,10 +40,10 @@ pub enum StrictError {
     },
     /// A member is given twice, so it is unknown which value is meant.
     #[error("{0} is given twice")]
-    Twice(&'static str),
+    DuplicateField(&'static str),
     /// A value of the wrong kind, or out of range.
     #[error("{name}: expected {expected}, found {found}")]
-    Wrong {
+    InvalidValue {
         /// Name of the member.
         name: &'static str,
         /// Expected value.
@@ -57,74 +57,76 @@ pub enum StrictError {
 ///
 /// # Errors
 /// [`StrictError`].
-pub fn read<T: Decode + Fields>(body: &[u8]) -> Result<T, StrictError> {
-    let shape = StrictError::Shape(T::FIELDS.first().map_or("", |(name, _)| name));
-    let (Node::Object(members), []) = scan_first(body)? else { return Err(shape) };
+pub fn decode_strict<T: Decode + Fields>(body: &[u8]) -> Result<T, StrictError> {
+    let shape_error = StrictError::NotAnObject(T::FIELDS.first().map_or("", |(name, _)| name));
+    let (Node::Object(members), []) = scan_first(body)? else { return Err(shape_error) };
     let mut request = T::default();
-    let mut given = Vec::new();
-    let mut odd = None;
-    let mut lost = None;
-    let (mut has_entries, mut is_bounded) = (false, false);
+    let mut seen_fields = Vec::new();
+    let mut unknown_key = None;
+    let mut null_limit = None;
+    let (mut has_entries, mut has_limit) = (false, false);
     for (key, value) in members {
         let Some((name, is_list)) = T::FIELDS.iter().find(|(name, _)| name.eq_ignore_ascii_case(&key)) else {
-            odd.get_or_insert(key);
+            unknown_key.get_or_insert(key);
             continue;
         };
-        if given.contains(name) {
-            return Err(StrictError::Twice(name));
+        if seen_fields.contains(name) {
+            return Err(StrictError::DuplicateField(name));
         }
-        given.push(*name);
-        let is_bound = BOUNDS.contains(name);
+        seen_fields.push(*name);
+        let is_limit = LIMITING_FIELDS.contains(name);
         // COMPAT: Go writes an empty list as null. Java and C# write null for every member that is not set.
         if value == Node::Null {
-            lost = lost.or(is_bound.then_some(*name));
+            null_limit = null_limit.or(is_limit.then_some(*name));
             continue;
         }
         has_entries |= *is_list && value != Node::List(Vec::new());
-        is_bounded |= is_bound;
-        merge(&mut request, name, value)?;
+        has_limit |= is_limit;
+        merge_field(&mut request, name, value)?;
     }
-    if let Some(key) = odd.filter(|_| !has_entries) {
-        return Err(unknown(&key, T::FIELDS.iter().map(|(name, _)| *name)));
+    if let Some(key) = unknown_key.filter(|_| !has_entries) {
+        return Err(unknown_field_error(&key, T::FIELDS.iter().map(|(name, _)| *name)));
     }
-    match lost.filter(|_| !is_bounded) {
-        Some(name) => merge(&mut request, name, Node::Null).map(|()| request),
+    match null_limit.filter(|_| !has_limit) {
+        Some(name) => merge_field(&mut request, name, Node::Null).map(|()| request),
         None => Ok(request),
     }
 }
 
 /// Returns the known name that is meant by `name`, which may be misspelled.
-pub fn meant<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+pub fn closest_name<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let lower = name.to_ascii_lowercase();
-    let likeness = |known: &str| strsim::jaro_winkler(known, &lower);
-    let near = known.map(|known| (likeness(known), known)).max_by(|a, b| a.0.total_cmp(&b.0));
-    near.filter(|(alike, _)| *alike >= ALIKE).map(|(_, meant)| meant)
+    let similarity = |known: &str| strsim::jaro_winkler(known, &lower);
+    let best = known.map(|known| (similarity(known), known)).max_by(|a, b| a.0.total_cmp(&b.0));
+    best.filter(|(score, _)| *score >= SIMILARITY_MIN).map(|(_, candidate)| candidate)
 }
 
 /// Creates the error for a name that is not in `known`.
-pub fn unknown<'a>(name: &str, known: impl Iterator<Item = &'a str> + Clone) -> StrictError {
-    let hint = match meant(name, known.clone()) {
-        Some(meant) => format!(", did you mean {meant}?"),
+pub fn unknown_field_error<'a>(name: &str, known: impl Iterator<Item = &'a str> + Clone) -> StrictError {
+    let hint = match closest_name(name, known.clone()) {
+        Some(suggestion) => format!(", did you mean {suggestion}?"),
         None => format!(", there are {}", known.collect::<Vec<_>>().join(", ")),
     };
-    StrictError::Unknown { name: name.chars().take(QUOTED_MAX).collect(), hint }
+    StrictError::UnknownField { name: name.chars().take(QUOTED_CHARS_MAX).collect(), hint }
 }
 
-fn merge<T: Decode>(request: &mut T, name: &'static str, value: Node) -> Result<(), StrictError> {
+fn merge_field<T: Decode>(request: &mut T, name: &'static str, value: Node) -> Result<(), StrictError> {
     let is_null = value == Node::Null || matches!(&value, Node::List(items) if items.contains(&Node::Null));
     // No member accepts a boolean, so this always gives an error. The error names the expected type.
     let value = if is_null { Node::Bool(true) } else { value };
     let merged = request.merge(Node::Object(vec![(name.to_owned(), value)]), &mut FieldPath::default());
     merged.map_err(|err| match err {
-        DecodeError::Mismatch { value, kind, .. } => {
-            StrictError::Wrong { name, expected: expected(kind).to_owned(), found: if is_null { "null" } else { found(&value) }.to_owned() }
-        }
-        other => StrictError::Wrong { name, expected: "another value".to_owned(), found: other.to_string() },
+        DecodeError::Mismatch { value, type_name, .. } => StrictError::InvalidValue {
+            name,
+            expected: describe_type(type_name).to_owned(),
+            found: if is_null { "null" } else { describe_value(&value) }.to_owned(),
+        },
+        other => StrictError::InvalidValue { name, expected: "another value".to_owned(), found: other.to_string() },
     })
 }
 
 /// Describes a type name of the original's decoder in words.
-fn expected(kind: &'static str) -> &'static str {
+fn describe_type(kind: &'static str) -> &'static str {
     match kind {
         "string" => "a text",
         "uint8" => "a whole number from 0 to 255",
@@ -139,7 +141,7 @@ fn expected(kind: &'static str) -> &'static str {
 }
 
 /// Describes a value in words, from its name in the original's decoder.
-fn found(value: &str) -> &str {
+fn describe_value(value: &str) -> &str {
     match value {
         "string" => "a text",
         "bool" => "true or false",
@@ -154,47 +156,48 @@ mod tests {
     use super::*;
     use crate::dto::{BarUser, ChannelRetention, ClearMessages, DeleteMessages};
 
-    fn refused<T: Decode + Fields + std::fmt::Debug>(body: &str) -> String {
-        read::<T>(body.as_bytes()).unwrap_err().to_string()
+    fn decode_error<T: Decode + Fields + std::fmt::Debug>(body: &str) -> String {
+        decode_strict::<T>(body.as_bytes()).unwrap_err().to_string()
     }
 
     #[test]
-    fn what_is_meant_is_read() {
-        let request: ClearMessages = read(br#" {"Channel_ID":"g","channel_type":2,"before_seq":7} "#).unwrap();
+    fn decodes_valid_requests() {
+        let request: ClearMessages = decode_strict(br#" {"Channel_ID":"g","channel_type":2,"before_seq":7} "#).unwrap();
         assert_eq!(request, ClearMessages { channel_id: "g".into(), channel_type: 2, before_seq: Some(7), ..ClearMessages::default() });
         // Go writes null for the lists that are not set.
-        let request: DeleteMessages = read(br#"{"message_seqs":[3,300],"message_ids":null,"client_msg_nos":null}"#).unwrap();
+        let request: DeleteMessages = decode_strict(br#"{"message_seqs":[3,300],"message_ids":null,"client_msg_nos":null}"#).unwrap();
         assert_eq!(request.message_seqs, [3, 300]);
-        let request: DeleteMessages = read(br#"{"message_seqs":[3],"message_idstrs":["2134882005774475265"]}"#).unwrap();
-        assert_eq!((request.message_seqs, request.message_idstrs[0].written), (vec![3], 2_134_882_005_774_475_265));
+        let request: DeleteMessages = decode_strict(br#"{"message_seqs":[3],"message_idstrs":["2134882005774475265"]}"#).unwrap();
+        assert_eq!((request.message_seqs, request.message_idstrs[0].literal), (vec![3], 2_134_882_005_774_475_265));
     }
 
     #[test]
-    fn null_counts_as_left_out() {
-        let request: DeleteMessages = read(br#"{"login_uid":null,"channel_id":"g","message_seqs":[3],"client_msg_nos":null}"#).unwrap();
+    fn null_counts_as_missing() {
+        let request: DeleteMessages =
+            decode_strict(br#"{"login_uid":null,"channel_id":"g","message_seqs":[3],"client_msg_nos":null}"#).unwrap();
         assert_eq!(request, DeleteMessages { channel_id: "g".into(), message_seqs: vec![3], ..DeleteMessages::default() });
-        let request: ClearMessages = read(br#"{"login_uid":null,"channel_id":"g","before_seq":7,"before_time":null}"#).unwrap();
+        let request: ClearMessages = decode_strict(br#"{"login_uid":null,"channel_id":"g","before_seq":7,"before_time":null}"#).unwrap();
         assert_eq!(request, ClearMessages { channel_id: "g".into(), before_seq: Some(7), ..ClearMessages::default() });
-        let request: ChannelRetention = read(br#"{"login_uid":null,"max_age":7200,"max_count":null,"max_bytes":null}"#).unwrap();
+        let request: ChannelRetention = decode_strict(br#"{"login_uid":null,"max_age":7200,"max_count":null,"max_bytes":null}"#).unwrap();
         assert_eq!(request, ChannelRetention { max_age: Some(7200), ..ChannelRetention::default() });
     }
 
     #[test]
-    fn an_unknown_name_passes_beside_a_list_with_entries_alone() {
-        assert_eq!(read::<DeleteMessages>(br#"{"trace":"x","message_seqs":[3]}"#).unwrap().message_seqs, [3]);
-        assert_eq!(read::<DeleteMessages>(br#"{"client_msg_nos":["n"],"trace":{"id":1}}"#).unwrap().client_msg_nos, ["n"]);
+    fn unknown_field_is_ignored_only_with_a_non_empty_list() {
+        assert_eq!(decode_strict::<DeleteMessages>(br#"{"trace":"x","message_seqs":[3]}"#).unwrap().message_seqs, [3]);
+        assert_eq!(decode_strict::<DeleteMessages>(br#"{"client_msg_nos":["n"],"trace":{"id":1}}"#).unwrap().client_msg_nos, ["n"]);
         for body in [r#"{"trace":1}"#, r#"{"trace":1,"message_seqs":[]}"#, r#"{"trace":1,"message_seqs":null,"channel_id":"g"}"#] {
-            assert!(refused::<DeleteMessages>(body).starts_with("unknown name \"trace\""), "{body}");
+            assert!(decode_error::<DeleteMessages>(body).starts_with("unknown name \"trace\""), "{body}");
         }
         assert!(
-            refused::<ClearMessages>(r#"{"before_seq":9,"from_uid":"x"}"#).starts_with("unknown name \"from_uid\""),
+            decode_error::<ClearMessages>(r#"{"before_seq":9,"from_uid":"x"}"#).starts_with("unknown name \"from_uid\""),
             "it would limit more"
         );
-        assert!(refused::<ChannelRetention>(r#"{"max_count":9,"maxAge":0}"#).contains("did you mean max_age?"));
+        assert!(decode_error::<ChannelRetention>(r#"{"max_count":9,"maxAge":0}"#).contains("did you mean max_age?"));
     }
 
     #[test]
-    fn what_is_odd_is_refused_with_what_was_meant() {
+    fn invalid_requests_are_refused_with_a_hint() {
         for (body, text) in [
             (r#"{"before_message_seq":2}"#, "unknown name \"before_message_seq\", did you mean before_seq?"),
             (r#"{"beforeSeq":9}"#, "unknown name \"beforeSeq\", did you mean before_seq?"),
@@ -212,7 +215,7 @@ mod tests {
             ("[]", "expected one object and nothing behind it, as {\"login_uid\": …}"),
             ("", "EOF"),
         ] {
-            assert_eq!(refused::<ClearMessages>(body), text, "{body}");
+            assert_eq!(decode_error::<ClearMessages>(body), text, "{body}");
         }
         for (body, text) in [
             (r#"{"message_seqs":[1,null]}"#, "message_seqs: expected a list of whole numbers, found null"),
@@ -223,8 +226,8 @@ mod tests {
             (r#"{"client_msg_nos":"n"}"#, "client_msg_nos: expected a list of texts, found a text"),
             (r#"{"client_msg_no":"n"}"#, "unknown name \"client_msg_no\", did you mean client_msg_nos?"),
         ] {
-            assert_eq!(refused::<DeleteMessages>(body), text, "{body}");
+            assert_eq!(decode_error::<DeleteMessages>(body), text, "{body}");
         }
-        assert_eq!(refused::<BarUser>(r#"{"uid":"u","seconds":null}"#), "seconds: expected a whole number from 0 on, found null");
+        assert_eq!(decode_error::<BarUser>(r#"{"uid":"u","seconds":null}"#), "seconds: expected a whole number from 0 on, found null");
     }
 }

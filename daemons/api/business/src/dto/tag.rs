@@ -1,4 +1,4 @@
-//! Requests and answers about tags (`docs/protocol/http.md` §9). A *tag* is the cached list of a channel's receivers.
+//! Requests and responses about tags (`docs/protocol/http.md` §9). A *tag* is the cached list of a channel's receivers.
 
 use serde::Serialize;
 
@@ -22,7 +22,7 @@ request! {
     }
 }
 
-/// Answer of `/tag`.
+/// Response of `/tag`.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct TagInfo {
     /// Key of the tag: the channel's type and id in hexadecimal.
@@ -51,7 +51,7 @@ pub struct TagNode {
     /// Number of receivers. Only `/tags` has this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub uid_count: Option<u32>,
-    /// Uids of the receivers. Empty when there are too many for one answer.
+    /// Uids of the receivers. Empty when there are too many for one response.
     pub uids: Vec<String>,
     /// Slots of these users.
     pub slot_ids: Vec<u16>,

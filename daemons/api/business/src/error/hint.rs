@@ -39,7 +39,7 @@ const HINTS: [(&str, &str); 32] = [
 ];
 
 /// Returns the hint for a text. `None`: the text is in English, or contains English.
-pub(super) fn hint(text: &str) -> Option<Cow<'static, str>> {
+pub(super) fn hint_for(text: &str) -> Option<Cow<'static, str>> {
     let has_english = text.contains("！ ");
     if text.is_empty() || has_english {
         return None;
@@ -47,7 +47,7 @@ pub(super) fn hint(text: &str) -> Option<Cow<'static, str>> {
     if text == "数据格式有误！" {
         return Some("the body is not what this route takes: see /docs".into());
     }
-    if let Some((_, hint)) = HINTS.iter().find(|(known, _)| text.starts_with(known)) {
+    if let Some((_, hint)) = HINTS.iter().find(|(prefix, _)| text.starts_with(prefix)) {
         return Some((*hint).into());
     }
     match text.split_once("不能为空") {
@@ -61,8 +61,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hint_names_the_field() {
-        for (text, said) in [
+    fn hint_names_the_field() {
+        for (text, expected) in [
             ("uid不能为空！", "uid is missing"),
             ("频道ID不能为空！", "channel_id is missing"),
             ("channel_id不能为空", "channel_id is missing"),
@@ -72,7 +72,7 @@ mod tests {
             ("数据格式有误！: unknown name \"id\", did you mean uid?", ""),
             ("系统账号不能清除！ The system account is no person", ""),
         ] {
-            assert_eq!(hint(text).unwrap_or_default(), said, "{text}");
+            assert_eq!(hint_for(text).unwrap_or_default(), expected, "{text}");
         }
     }
 }

@@ -3,99 +3,99 @@
 use std::time::Duration;
 
 use tokio::time::timeout;
-use wk_link::item::{Event, Refused};
+use wk_link::item::{Event, EventRefusal};
 use wk_proto::cluster::v1 as pb;
-use wk_proto::events::{FINISH, MAIN, change_open_streams};
+use wk_proto::events::{FINISH_KEY, MAIN_KEY, change_open_streams};
 use wk_rpc::clock::monotonic_ms;
-use wk_telemetry::RateLimited;
+use wk_telemetry::LogRateLimiter;
 use wk_types::channel::internal_id;
 use wk_types::features::CHANGES;
 use wk_types::limits::{ID_BYTES_MAX, STREAM_BYTES_MAX};
 use wk_types::{ChannelKey, ChannelType, MessageId, SYSTEM_UID};
 
 use crate::dto::{MessageEvent, TakenEvent};
-use crate::error::{ApiError, DISK_FULL, internal};
-use crate::history::reference;
-use crate::ids::meant;
-use crate::limits::HINT_WITHIN;
-use crate::messages::by_number;
+use crate::error::{ApiError, DISK_FULL, internal_error};
+use crate::history::channel_ref;
+use crate::limits::DIAGNOSTIC_TIMEOUT;
+use crate::message_ids::resolve_ids;
+use crate::message_lookup::find_by_client_msg_no;
 use crate::node::{Node, NodeError};
-use crate::sending::{BUSY, ID_ILLEGAL, PAYLOAD_LARGE};
+use crate::sending::{BUSY, ID_ILLEGAL, PAYLOAD_TOO_LARGE};
 use crate::text::fnv1a64;
 
-const NOT_DONE: &str = "追加事件失败！";
+const APPEND_FAILED: &str = "追加事件失败！";
 /// Types of `stream.…` events, without this prefix. Only such events extend or end a text.
 const STREAM_EVENTS: [&str; 6] = ["delta", "close", "error", "cancel", "finish", "snapshot"];
 
-static MISNAMED: RateLimited = RateLimited::every(Duration::from_secs(10));
+static MISSING_PREFIX_WARNING: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(10));
 /// Rate limit for the check whether an event's message exists, and for its warning. The check needs a read, which would slow down every event.
-static UNKNOWN: RateLimited = RateLimited::every(Duration::from_secs(10));
+static UNKNOWN_MESSAGE_CHECK: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(10));
 
 /// Accepts an event. Returns after receivers were notified. By then the event is also stored, unless it is a delta.
 ///
 /// # Errors
 /// [`ApiError`] for an illegal request, for a refused event, or when the outcome is not known in time.
 pub async fn append(node: &dyn Node, request: MessageEvent) -> Result<TakenEvent, ApiError> {
-    check(&request)?;
-    if !node.takes_events() {
-        return Err(ApiError::text("event cache not available"));
+    validate(&request)?;
+    if !node.supports_events() {
+        return Err(ApiError::bad_request("event cache not available"));
     }
-    let (kind, number) = (ChannelType(request.channel_type), request.client_msg_no.trim());
+    let (kind, client_msg_no) = (ChannelType(request.channel_type), request.client_msg_no.trim());
     let from_uid = match request.from_uid.trim() {
         // The id of such a channel contains the sender.
         "" if matches!(kind, ChannelType::PERSON | ChannelType::AGENT) => {
-            let stream = stream_of(node, number).await.map_err(|err| internal(NOT_DONE, &err))?;
+            let stream = find_stream(node, client_msg_no).await.map_err(|err| internal_error(APPEND_FAILED, &err))?;
             stream.map(|stream| stream.from_uid).filter(|uid| !uid.is_empty()).unwrap_or_else(|| SYSTEM_UID.to_owned())
         }
-        given => given.to_owned(),
+        uid => uid.to_owned(),
     };
     let event_type = request.event_type.trim();
     let key = match request.event_key.trim() {
-        _ if event_type.eq_ignore_ascii_case("stream.finish") => FINISH,
-        "" => MAIN,
+        _ if event_type.eq_ignore_ascii_case("stream.finish") => FINISH_KEY,
+        "" => MAIN_KEY,
         key => key,
     };
     let id = request.event_id.trim();
     let channel = ChannelKey::new(internal_id(kind, &request.channel_id, &from_uid), kind);
-    let message_id = match request.message_idstr.unwrap_or(request.message_id).first_guess() {
-        asked if asked.is_exact() => asked.written,
+    let message_id = match request.message_idstr.unwrap_or(request.message_id).primary_range() {
+        requested if requested.is_exact() => requested.literal,
         // If the id could mean several messages, `client_msg_no` identifies the message.
-        asked => meant(node, &channel, &[asked], NOT_DONE).await.ok().and_then(|ids| ids.first().copied()).unwrap_or(0),
+        requested => resolve_ids(node, &channel, &[requested], APPEND_FAILED).await.ok().and_then(|ids| ids.first().copied()).unwrap_or(0),
     };
     let event = Event {
-        number: 0,
-        digest: fnv1a64(format!("{number}\n{id}\n{event_type}\n{key}\n{}", request.payload.0).as_bytes()),
+        event_number: 0,
+        request_hash: fnv1a64(format!("{client_msg_no}\n{id}\n{event_type}\n{key}\n{}", request.payload.0).as_bytes()),
         accepted_ms: monotonic_ms(),
         occurred_at_ms: request.occurred_at,
         message_id,
         channel_type: kind,
         channel_id: &channel.id,
-        named: &request.channel_id,
+        sender_channel_id: &request.channel_id,
         from_uid: &from_uid,
-        client_msg_no: number,
+        client_msg_no,
         id,
         kind: &request.event_type,
         key,
         visibility: &request.visibility,
         payload: &request.payload.0,
     };
-    let outcome = node.event(event).await.map_err(|err| match err {
-        NodeError::Congested => ApiError::text(BUSY),
-        err => internal(NOT_DONE, &err),
+    let outcome = node.send_event(event).await.map_err(|err| match err {
+        NodeError::Congested => ApiError::bad_request(BUSY),
+        err => internal_error(APPEND_FAILED, &err),
     })?;
-    if let Some(refused) = outcome.refused {
-        return Err(ApiError::text(text_of(refused)));
+    if let Some(refusal) = outcome.refusal {
+        return Err(ApiError::bad_request(refusal_text(refusal)));
     }
-    tell_slip(event_type, number);
-    if UNKNOWN.pass().is_some() && is_unknown(node, &channel, number).await {
+    warn_if_prefix_missing(event_type, client_msg_no);
+    if UNKNOWN_MESSAGE_CHECK.check().is_some() && is_message_missing(node, &channel, client_msg_no).await {
         tracing::warn!(
-            client_msg_no = number,
+            client_msg_no = client_msg_no,
             channel_id = &*channel.id,
             "the message of an event does not exist: nobody sees its text until a message with this client_msg_no is sent"
         );
     }
     Ok(TakenEvent {
-        client_msg_no: number.to_owned(),
+        client_msg_no: client_msg_no.to_owned(),
         event_key: key.to_owned(),
         event_id: outcome.id,
         msg_event_seq: outcome.seq,
@@ -107,78 +107,78 @@ pub async fn append(node: &dyn Node, request: MessageEvent) -> Result<TakenEvent
 }
 
 /// Warns about an event type without the prefix `stream.`, because such an event does not extend the text. COMPAT: events of any type are accepted.
-fn tell_slip(event_type: &str, client_msg_no: &str) {
+fn warn_if_prefix_missing(event_type: &str, client_msg_no: &str) {
     if STREAM_EVENTS.contains(&event_type)
-        && let Some(suppressed) = MISNAMED.pass()
+        && let Some(suppressed) = MISSING_PREFIX_WARNING.check()
     {
         tracing::warn!(event_type, client_msg_no, suppressed, "an event changes no text: its type lacks the prefix `stream.`");
     }
 }
 
 /// Whether the channel has no message with this client number. False if that is not known in time.
-pub async fn is_unknown(node: &dyn Node, channel: &ChannelKey, client_msg_no: &str) -> bool {
-    let found = timeout(HINT_WITHIN, by_number(node, &channel.id, channel.kind, client_msg_no)).await;
+pub async fn is_message_missing(node: &dyn Node, channel: &ChannelKey, client_msg_no: &str) -> bool {
+    let found = timeout(DIAGNOSTIC_TIMEOUT, find_by_client_msg_no(node, &channel.id, channel.kind, client_msg_no)).await;
     matches!(found, Ok(Ok(None)))
 }
 
 /// Validates a request. The checks run in the same order as in the original server.
-fn check(request: &MessageEvent) -> Result<(), ApiError> {
-    let needed = [
+fn validate(request: &MessageEvent) -> Result<(), ApiError> {
+    let required = [
         (&request.channel_id, "channel_id不能为空！"),
         (&request.client_msg_no, "client_msg_no不能为空！"),
         (&request.event_id, "event_id不能为空！"),
         (&request.event_type, "event_type不能为空！"),
     ];
-    if let Some((_, text)) = needed.iter().find(|(value, _)| value.trim().is_empty()) {
-        return Err(ApiError::text(text));
+    if let Some((_, text)) = required.iter().find(|(value, _)| value.trim().is_empty()) {
+        return Err(ApiError::bad_request(text));
     }
-    let others = [&request.from_uid, &request.event_key, &request.visibility];
-    if needed.iter().map(|(value, _)| *value).chain(others).any(|value| value.len() > ID_BYTES_MAX) {
-        return Err(ApiError::text(ID_ILLEGAL));
+    let optional = [&request.from_uid, &request.event_key, &request.visibility];
+    if required.iter().map(|(value, _)| *value).chain(optional).any(|value| value.len() > ID_BYTES_MAX) {
+        return Err(ApiError::bad_request(ID_ILLEGAL));
     }
-    if request.payload.0.len() > STREAM_BYTES_MAX { Err(ApiError::text(PAYLOAD_LARGE)) } else { Ok(()) }
+    if request.payload.0.len() > STREAM_BYTES_MAX { Err(ApiError::bad_request(PAYLOAD_TOO_LARGE)) } else { Ok(()) }
 }
 
-fn text_of(refused: Refused) -> &'static str {
-    match refused {
-        Refused::Closed => "stream closed",
-        Refused::OtherChannel => "message event channel mismatch",
-        Refused::TooLarge => PAYLOAD_LARGE,
-        Refused::TooManyKeys => "event_key过多！",
-        Refused::Busy => BUSY,
-        Refused::DiskFull => DISK_FULL,
-        Refused::Failed => NOT_DONE,
+fn refusal_text(refusal: EventRefusal) -> &'static str {
+    match refusal {
+        EventRefusal::KeyClosed => "stream closed",
+        EventRefusal::OtherChannel => "message event channel mismatch",
+        EventRefusal::TooLarge => PAYLOAD_TOO_LARGE,
+        EventRefusal::TooManyKeys => "event_key过多！",
+        EventRefusal::Busy => BUSY,
+        EventRefusal::DiskFull => DISK_FULL,
+        EventRefusal::Failed => APPEND_FAILED,
     }
 }
 
 /// Finds the channel, sender and id of a stream message by its client number. `None`: there is no such message.
-pub(crate) async fn stream_of(node: &dyn Node, client_msg_no: &str) -> Result<Option<pb::StreamRow>, NodeError> {
+pub(crate) async fn find_stream(node: &dyn Node, client_msg_no: &str) -> Result<Option<pb::StreamRow>, NodeError> {
     let query = pb::Query { of: Some(pb::query::Of::Row(pb::StreamRow::key(client_msg_no))) };
-    let answer = node.lookup(vec![query]).await?.pop().unwrap_or_default();
-    match answer.error {
+    let response = node.lookup(vec![query]).await?.pop().unwrap_or_default();
+    match response.error {
         Some(error) => Err(wk_rpc::CallError::from(error).into()),
-        None => Ok(answer.value.and_then(|value| prost::Message::decode(&*value).ok())),
+        None => Ok(response.value.and_then(|value| prost::Message::decode(&*value).ok())),
     }
 }
 
 /// Stores the channel, sender and id of a stream message under its client number, so that events need not name sender and message.
-/// `is_awaited`: phones get the message only at its end, so the node ends it if the backend does not ([`super::idle`]).
+/// `needs_idle_timeout`: phones get the message only at its end, so the node ends it if the backend does not ([`super::idle`]).
 ///
 /// # Errors
 /// [`NodeError`]. The call can be repeated.
-pub async fn register(
+pub async fn register_stream(
     node: &dyn Node,
     channel: &ChannelKey,
     from_uid: &str,
     client_msg_no: &str,
     message_id: MessageId,
-    is_awaited: bool,
+    needs_idle_timeout: bool,
 ) -> Result<(), NodeError> {
-    if !node.takes_events() {
+    if !node.supports_events() {
         return Ok(());
     }
-    let row = pb::StreamRow { channel: Some(reference(channel)), from_uid: from_uid.to_owned(), message_id, deleted: false };
-    let listed =
-        (is_awaited && node.features() >= CHANGES).then(|| change_open_streams(pb::command::Change::Add, vec![client_msg_no.to_owned()]));
-    node.propose([row.put(client_msg_no)].into_iter().chain(listed).collect()).await
+    let row = pb::StreamRow { channel: Some(channel_ref(channel)), from_uid: from_uid.to_owned(), message_id, deleted: false };
+    let add_to_open = (needs_idle_timeout && node.feature_level() >= CHANGES)
+        .then(|| change_open_streams(pb::command::Change::Add, vec![client_msg_no.to_owned()]));
+    node.propose([row.put_command(client_msg_no)].into_iter().chain(add_to_open).collect()).await
 }

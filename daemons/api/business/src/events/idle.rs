@@ -13,14 +13,14 @@ use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 use wk_link::item::Event;
 use wk_proto::cluster::v1 as pb;
-use wk_proto::events::{MAIN, TIMEOUT_EVENT, change_open_streams, open_streams};
+use wk_proto::events::{MAIN_KEY, TIMEOUT_EVENT_PREFIX, change_open_streams, open_streams_key};
 use wk_rpc::clock::{monotonic_ms, unix_ms};
 use wk_types::ChannelType;
-use wk_types::channel::named_id;
+use wk_types::channel::external_id;
 use wk_types::features::CHANGES;
 
-use crate::conversations::answers;
-use crate::limits::{IDLE_STREAMS_ENDED_AT_ONCE, IDLE_STREAMS_PAGE, IDLE_STREAMS_PERIOD};
+use crate::conversations::lookup_all;
+use crate::limits::{IDLE_STREAMS_CONCURRENCY, IDLE_STREAMS_PAGE, IDLE_STREAMS_PERIOD};
 use crate::node::{Node, NodeError};
 use crate::text::fnv1a64;
 
@@ -43,41 +43,44 @@ pub async fn end_idle_streams(node: Arc<dyn Node>, timeout: Duration) {
     let mut activity = Activity::new();
     loop {
         sleep((timeout / 10).clamp(IDLE_STREAMS_PERIOD.0, IDLE_STREAMS_PERIOD.1)).await;
-        if node.features() >= CHANGES {
+        if node.feature_level() >= CHANGES {
             match sweep(&*node, &activity, timeout).await {
-                Ok(now) => activity = now,
+                Ok(current) => activity = current,
                 Err(err) => tracing::debug!(%err, "open streams were not checked"),
             }
         }
     }
 }
 
-async fn sweep(node: &dyn Node, before: &Activity, timeout: Duration) -> Result<Activity, NodeError> {
+async fn sweep(node: &dyn Node, previous: &Activity, timeout: Duration) -> Result<Activity, NodeError> {
     let (mut activity, mut after) = (Activity::new(), String::new());
     loop {
-        let page = node.scan(pb::ScanRequest { list: Some(open_streams()), after, limit: IDLE_STREAMS_PAGE }).await?;
-        let mut numbers: Vec<String> = page.members.into_iter().map(|member| member.uid).collect();
-        let Some(last) = numbers.last().cloned() else { return Ok(activity) };
+        let page = node.scan(pb::ScanRequest { list: Some(open_streams_key()), after, limit: IDLE_STREAMS_PAGE }).await?;
+        let mut client_msg_nos: Vec<String> = page.members.into_iter().map(|member| member.uid).collect();
+        let Some(last) = client_msg_nos.last().cloned() else { return Ok(activity) };
         let mut idle = Vec::new();
-        for (number, row, events) in open(node, &numbers).await? {
+        for (client_msg_no, row, events) in load_open_streams(node, &client_msg_nos).await? {
             let revision = events.revision;
-            let since = before.get(&number).filter(|(known, _)| *known == revision).map_or_else(Instant::now, |(_, since)| *since);
+            let since = previous
+                .get(&client_msg_no)
+                .filter(|(old_revision, _)| *old_revision == revision)
+                .map_or_else(Instant::now, |(_, since)| *since);
             let is_idle = since.elapsed() >= timeout;
             // A stream whose keys have all ended may be complete without a `main`. It is only watched for a while, in case `main` still begins.
-            if timeout == Duration::MAX || is_idle && events.are_over() {
+            if timeout == Duration::MAX || is_idle && events.all_keys_terminal() {
                 continue;
             }
-            activity.insert(number.clone(), (revision, since));
+            activity.insert(client_msg_no.clone(), (revision, since));
             if is_idle {
-                idle.push((number, row, revision));
+                idle.push((client_msg_no, row, revision));
             }
         }
         stream::iter(idle)
-            .for_each_concurrent(IDLE_STREAMS_ENDED_AT_ONCE, |(number, row, revision)| end(node, number, row, revision))
+            .for_each_concurrent(IDLE_STREAMS_CONCURRENCY, |(client_msg_no, row, revision)| end_stream(node, client_msg_no, row, revision))
             .await;
-        numbers.retain(|number| !activity.contains_key(number));
-        if !numbers.is_empty() {
-            node.propose(vec![change_open_streams(pb::command::Change::Remove, numbers)]).await?;
+        client_msg_nos.retain(|client_msg_no| !activity.contains_key(client_msg_no));
+        if !client_msg_nos.is_empty() {
+            node.propose(vec![change_open_streams(pb::command::Change::Remove, client_msg_nos)]).await?;
         }
         if !page.more {
             return Ok(activity);
@@ -87,37 +90,43 @@ async fn sweep(node: &dyn Node, before: &Activity, timeout: Duration) -> Result<
 }
 
 /// Returns the client number, row and state of those streams that have not ended.
-async fn open(node: &dyn Node, numbers: &[String]) -> Result<Vec<(String, pb::StreamRow, pb::Events)>, NodeError> {
-    let queries = numbers.iter().map(|number| pb::Query { of: Some(pb::query::Of::Row(pb::StreamRow::key(number))) }).collect();
-    let row = |(number, answer): (&String, pb::Answer)| Some((number.clone(), pb::StreamRow::decode(&*answer.value?).ok()?));
-    let rows: Vec<_> = numbers.iter().zip(answers(node, queries).await?).filter_map(row).filter(|(_, row)| !row.deleted).collect();
-    let of = rows.iter().map(|(number, row)| pb::EventsOf { channel: row.channel.clone(), client_msg_no: number.clone() }).collect();
-    let all = rows.into_iter().zip(node.events(pb::EventsRequest { of, values_max: Some(0), public: false }).await?);
-    Ok(all.filter(|(_, events)| !events.has_ended()).map(|((number, row), events)| (number, row, events)).collect())
+async fn load_open_streams(node: &dyn Node, client_msg_nos: &[String]) -> Result<Vec<(String, pb::StreamRow, pb::Events)>, NodeError> {
+    let queries =
+        client_msg_nos.iter().map(|client_msg_no| pb::Query { of: Some(pb::query::Of::Row(pb::StreamRow::key(client_msg_no))) }).collect();
+    let row =
+        |(client_msg_no, response): (&String, pb::Answer)| Some((client_msg_no.clone(), pb::StreamRow::decode(&*response.value?).ok()?));
+    let rows: Vec<_> =
+        client_msg_nos.iter().zip(lookup_all(node, queries).await?).filter_map(row).filter(|(_, row)| !row.deleted).collect();
+    let streams = rows
+        .iter()
+        .map(|(client_msg_no, row)| pb::EventsOf { channel: row.channel.clone(), client_msg_no: client_msg_no.clone() })
+        .collect();
+    let states = rows.into_iter().zip(node.stored_events(pb::EventsRequest { of: streams, values_max: Some(0), public: false }).await?);
+    Ok(states.filter(|(_, events)| !events.has_ended()).map(|((client_msg_no, row), events)| (client_msg_no, row, events)).collect())
 }
 
 /// Sends the `stream.error` that the backend did not send. After a failure the next sweep sends it again.
-async fn end(node: &dyn Node, client_msg_no: String, row: pb::StreamRow, revision: u64) {
-    let (channel, id) = (row.channel.unwrap_or_default(), format!("{TIMEOUT_EVENT}{revision}"));
+async fn end_stream(node: &dyn Node, client_msg_no: String, row: pb::StreamRow, revision: u64) {
+    let (channel, id) = (row.channel.unwrap_or_default(), format!("{TIMEOUT_EVENT_PREFIX}{revision}"));
     let channel_type = ChannelType(u8::try_from(channel.r#type).unwrap_or(0));
     let event = Event {
-        number: 0,
-        digest: fnv1a64(id.as_bytes()),
+        event_number: 0,
+        request_hash: fnv1a64(id.as_bytes()),
         accepted_ms: monotonic_ms(),
         occurred_at_ms: unix_ms(),
         message_id: row.message_id,
         channel_type,
         channel_id: &channel.id,
-        named: named_id(channel_type, &channel.id, "", &row.from_uid),
+        sender_channel_id: external_id(channel_type, &channel.id, "", &row.from_uid),
         from_uid: &row.from_uid,
         client_msg_no: &client_msg_no,
         id: &id,
         kind: "stream.error",
-        key: MAIN,
+        key: MAIN_KEY,
         visibility: "",
         payload: r#"{"error":"timeout"}"#,
     };
-    match node.event(event).await.map(|outcome| outcome.refused) {
+    match node.send_event(event).await.map(|outcome| outcome.refusal) {
         Ok(None) => tracing::info!(client_msg_no, channel = channel.id, "ended a stream without events (channel.streamTimeout)"),
         failed => tracing::debug!(client_msg_no, ?failed, "an idle stream was not ended"),
     }

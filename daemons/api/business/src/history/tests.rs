@@ -1,16 +1,16 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::world::{World, group};
+use crate::world::{FakeCluster, group};
 
-/// Log of the group `g1` with `last` messages. Each answer has at most `page` of them.
-fn log(last: u64, page: usize) -> World {
-    let world = World::new(page);
-    (0..last).for_each(|_| world.store(&group("g1"), "u1"));
-    world
+/// Log of the group `g1` with `last` messages. Each response has at most `page_size` of them.
+fn cluster_with_log(last: u64, page_size: usize) -> FakeCluster {
+    let cluster = FakeCluster::new(page_size);
+    (0..last).for_each(|_| cluster.store_message(&group("g1"), "u1"));
+    cluster
 }
 
-fn ask(start: u64, end: u64, limit: i64, pull_mode: i64) -> MessageSync {
+fn sync_request(start: u64, end: u64, limit: i64, pull_mode: i64) -> MessageSync {
     MessageSync {
         login_uid: "u1".into(),
         channel_id: "g1".into(),
@@ -23,120 +23,120 @@ fn ask(start: u64, end: u64, limit: i64, pull_mode: i64) -> MessageSync {
     }
 }
 
-/// (sequences, more, start, end) of an answer.
-fn answer(log: &World, request: MessageSync) -> (Vec<u64>, u8, u64, u64) {
+/// (sequences, more, start, end) of a response.
+fn run_sync(cluster: &FakeCluster, request: MessageSync) -> (Vec<u64>, u8, u64, u64) {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    let answer = runtime.block_on(sync(log, request)).unwrap();
-    let seqs = answer.messages.iter().map(|m| m.message_seq).collect();
-    (seqs, answer.more, answer.start_message_seq, answer.end_message_seq)
+    let response = runtime.block_on(sync(cluster, request)).unwrap();
+    let seqs = response.messages.iter().map(|m| m.message_seq).collect();
+    (seqs, response.more, response.start_message_seq, response.end_message_seq)
 }
 
 #[test]
-fn scenario_rows_of_the_specification() {
-    let log = log(5, 500);
-    assert_eq!(answer(&log, ask(3, 0, 2, 1)), (vec![3, 4], 1, 3, 0));
-    assert_eq!(answer(&log, ask(3, 0, 2, 0)), (vec![2, 3], 1, 3, 0));
-    assert_eq!(answer(&log, ask(3, 1, 10, 0)), (vec![2, 3], 0, 3, 1));
+fn matches_the_examples_of_the_specification() {
+    let cluster = cluster_with_log(5, 500);
+    assert_eq!(run_sync(&cluster, sync_request(3, 0, 2, 1)), (vec![3, 4], 1, 3, 0));
+    assert_eq!(run_sync(&cluster, sync_request(3, 0, 2, 0)), (vec![2, 3], 1, 3, 0));
+    assert_eq!(run_sync(&cluster, sync_request(3, 1, 10, 0)), (vec![2, 3], 0, 3, 1));
 }
 
 #[test]
-fn the_newest_without_bounds() {
-    let log = log(5, 500);
-    assert_eq!(answer(&log, ask(0, 0, 2, 0)), (vec![4, 5], 1, 0, 0));
-    assert_eq!(answer(&log, ask(0, 0, 2, 1)), (vec![4, 5], 1, 0, 0));
-    assert_eq!(answer(&log, ask(0, 0, 9, 0)), (vec![1, 2, 3, 4, 5], 0, 0, 0));
+fn unbounded_request_returns_the_newest_messages() {
+    let cluster = cluster_with_log(5, 500);
+    assert_eq!(run_sync(&cluster, sync_request(0, 0, 2, 0)), (vec![4, 5], 1, 0, 0));
+    assert_eq!(run_sync(&cluster, sync_request(0, 0, 2, 1)), (vec![4, 5], 1, 0, 0));
+    assert_eq!(run_sync(&cluster, sync_request(0, 0, 9, 0)), (vec![1, 2, 3, 4, 5], 0, 0, 0));
 }
 
 #[test]
-fn edges_of_ranges() {
-    let log = log(5, 500);
+fn range_bounds_are_handled_in_both_directions() {
+    let cluster = cluster_with_log(5, 500);
     // Reading downwards needs an end below the start.
-    assert_eq!(answer(&log, ask(2, 4, 10, 0)), (vec![], 0, 2, 4));
-    assert_eq!(answer(&log, ask(0, 4, 10, 0)), (vec![], 0, 0, 4));
-    assert_eq!(answer(&log, ask(3, 3, 10, 0)), (vec![], 0, 3, 3));
+    assert_eq!(run_sync(&cluster, sync_request(2, 4, 10, 0)), (vec![], 0, 2, 4));
+    assert_eq!(run_sync(&cluster, sync_request(0, 4, 10, 0)), (vec![], 0, 0, 4));
+    assert_eq!(run_sync(&cluster, sync_request(3, 3, 10, 0)), (vec![], 0, 3, 3));
     // Reading downwards from beyond the log begins at its last message.
-    assert_eq!(answer(&log, ask(100, 0, 2, 0)), (vec![4, 5], 1, 100, 0));
-    assert_eq!(answer(&log, ask(1, 0, 10, 0)), (vec![1], 0, 1, 0));
+    assert_eq!(run_sync(&cluster, sync_request(100, 0, 2, 0)), (vec![4, 5], 1, 100, 0));
+    assert_eq!(run_sync(&cluster, sync_request(1, 0, 10, 0)), (vec![1], 0, 1, 0));
     // Reading upwards excludes the end.
-    assert_eq!(answer(&log, ask(2, 4, 10, 1)), (vec![2, 3], 0, 2, 4));
-    assert_eq!(answer(&log, ask(0, 1, 10, 1)), (vec![], 0, 0, 1));
-    assert_eq!(answer(&log, ask(6, 0, 10, 1)), (vec![], 0, 6, 0));
-    assert_eq!(answer(&log, ask(0, 3, 2, 1)), (vec![1, 2], 1, 0, 3));
+    assert_eq!(run_sync(&cluster, sync_request(2, 4, 10, 1)), (vec![2, 3], 0, 2, 4));
+    assert_eq!(run_sync(&cluster, sync_request(0, 1, 10, 1)), (vec![], 0, 0, 1));
+    assert_eq!(run_sync(&cluster, sync_request(6, 0, 10, 1)), (vec![], 0, 6, 0));
+    assert_eq!(run_sync(&cluster, sync_request(0, 3, 2, 1)), (vec![1, 2], 1, 0, 3));
     // Without a limit, `more` is always 1. Reading upwards returns everything. Reading downwards, or without bounds, returns nothing.
-    assert_eq!(answer(&log, ask(1, 0, 0, 1)), (vec![1, 2, 3, 4, 5], 1, 1, 0));
-    assert_eq!(answer(&log, ask(3, 0, 0, 0)), (vec![], 1, 3, 0));
-    assert_eq!(answer(&log, ask(0, 0, 0, 0)), (vec![], 1, 0, 0));
+    assert_eq!(run_sync(&cluster, sync_request(1, 0, 0, 1)), (vec![1, 2, 3, 4, 5], 1, 1, 0));
+    assert_eq!(run_sync(&cluster, sync_request(3, 0, 0, 0)), (vec![], 1, 3, 0));
+    assert_eq!(run_sync(&cluster, sync_request(0, 0, 0, 0)), (vec![], 1, 0, 0));
 }
 
 #[test]
-fn an_answer_goes_on_behind_a_gap() {
-    let log = log(60, 500);
-    (11..=50).for_each(|seq| log.remove(&group("g1"), seq));
+fn page_continues_after_a_sequence_gap() {
+    let cluster = cluster_with_log(60, 500);
+    (11..=50).for_each(|seq| cluster.remove_message(&group("g1"), seq));
     // The SDK for iOS asks in this way for the messages between 10 and 51.
-    assert_eq!(answer(&log, ask(11, 52, 5, 1)), ((51..=55).collect(), 1, 11, 52));
-    assert_eq!(answer(&log, ask(50, 9, 5, 0)), ((6..=10).collect(), 1, 50, 9));
+    assert_eq!(run_sync(&cluster, sync_request(11, 52, 5, 1)), ((51..=55).collect(), 1, 11, 52));
+    assert_eq!(run_sync(&cluster, sync_request(50, 9, 5, 0)), ((6..=10).collect(), 1, 50, 9));
     // No extra messages are added if the range has a message before the gap, if it fits into the limit, or if the limit is 1 or 0.
-    assert_eq!(answer(&log, ask(10, 52, 5, 1)).0, [10, 51]);
-    assert_eq!(answer(&log, ask(51, 9, 5, 0)).0, [10, 51]);
-    assert_eq!(answer(&log, ask(11, 52, 41, 1)).0, [51]);
-    assert_eq!([answer(&log, ask(11, 52, 1, 1)).0, answer(&log, ask(11, 52, 0, 1)).0], [[51], [51]]);
+    assert_eq!(run_sync(&cluster, sync_request(10, 52, 5, 1)).0, [10, 51]);
+    assert_eq!(run_sync(&cluster, sync_request(51, 9, 5, 0)).0, [10, 51]);
+    assert_eq!(run_sync(&cluster, sync_request(11, 52, 41, 1)).0, [51]);
+    assert_eq!([run_sync(&cluster, sync_request(11, 52, 1, 1)).0, run_sync(&cluster, sync_request(11, 52, 0, 1)).0], [[51], [51]]);
     // The end or the beginning of a log is not a gap.
-    assert_eq!([answer(&log, ask(1000, 59, 5, 0)).0, answer(&log, ask(u64::MAX, 59, 5, 0)).0], [[60], [60]]);
-    (1..=10).for_each(|seq| log.remove(&group("g1"), seq));
-    assert_eq!([answer(&log, ask(1, 52, 5, 1)).0, answer(&log, ask(5, 52, 5, 1)).0], [[51], [51]]);
+    assert_eq!([run_sync(&cluster, sync_request(1000, 59, 5, 0)).0, run_sync(&cluster, sync_request(u64::MAX, 59, 5, 0)).0], [[60], [60]]);
+    (1..=10).for_each(|seq| cluster.remove_message(&group("g1"), seq));
+    assert_eq!([run_sync(&cluster, sync_request(1, 52, 5, 1)).0, run_sync(&cluster, sync_request(5, 52, 5, 1)).0], [[51], [51]]);
 }
 
 #[test]
-fn a_negative_limit_gives_the_oldest_message_of_the_range() {
-    let log = log(10, 500);
-    for up in [0, 1] {
-        assert_eq!(answer(&log, ask(0, 0, -1, up)), (vec![1], 1, 0, 0));
+fn negative_limit_returns_the_oldest_message() {
+    let cluster = cluster_with_log(10, 500);
+    for ascending in [0, 1] {
+        assert_eq!(run_sync(&cluster, sync_request(0, 0, -1, ascending)), (vec![1], 1, 0, 0));
     }
-    assert_eq!(answer(&log, ask(3, 0, -1, 0)), (vec![1], 1, 3, 0));
-    assert_eq!(answer(&log, ask(7, 4, -9, 0)), (vec![5], 1, 7, 4));
-    assert_eq!(answer(&log, ask(3, 0, -1, 1)), (vec![3], 1, 3, 0));
+    assert_eq!(run_sync(&cluster, sync_request(3, 0, -1, 0)), (vec![1], 1, 3, 0));
+    assert_eq!(run_sync(&cluster, sync_request(7, 4, -9, 0)), (vec![5], 1, 7, 4));
+    assert_eq!(run_sync(&cluster, sync_request(3, 0, -1, 1)), (vec![3], 1, 3, 0));
     // `more` is 1 even if the range is empty.
-    assert_eq!(answer(&log, ask(4, 4, -1, 0)), (vec![], 1, 4, 4));
-    assert_eq!(answer(&log, ask(11, 0, -1, 1)), (vec![], 1, 11, 0));
+    assert_eq!(run_sync(&cluster, sync_request(4, 4, -1, 0)), (vec![], 1, 4, 4));
+    assert_eq!(run_sync(&cluster, sync_request(11, 0, -1, 1)), (vec![], 1, 11, 0));
 }
 
 #[test]
-fn a_channel_without_a_log_answers_as_one_with_an_empty_range() {
-    let log = log(0, 500);
-    for (start, end, limit, up, more) in [(4, 0, 5, 0, 0), (3, 7, 2, 1, 0), (0, 0, 10, 0, 0), (2, 4, 10, 0, 0), (1, 0, 0, 1, 1)] {
-        assert_eq!(answer(&log, ask(start, end, limit, up)), (vec![], more, start, end));
+fn missing_log_returns_an_empty_page() {
+    let cluster = cluster_with_log(0, 500);
+    for (start, end, limit, ascending, more) in [(4, 0, 5, 0, 0), (3, 7, 2, 1, 0), (0, 0, 10, 0, 0), (2, 4, 10, 0, 0), (1, 0, 0, 1, 1)] {
+        assert_eq!(run_sync(&cluster, sync_request(start, end, limit, ascending)), (vec![], more, start, end));
     }
 }
 
 #[test]
-fn long_pages_are_read_in_parts() {
-    let log = log(2345, 60);
-    let (seqs, more, ..) = answer(&log, ask(0, 0, 1200, 0));
+fn long_pages_are_read_in_chunks() {
+    let cluster = cluster_with_log(2345, 60);
+    let (seqs, more, ..) = run_sync(&cluster, sync_request(0, 0, 1200, 0));
     assert_eq!((seqs, more), ((1146..=2345).collect(), 1));
-    let (seqs, more, ..) = answer(&log, ask(5, 0, 20_000, 1));
+    let (seqs, more, ..) = run_sync(&cluster, sync_request(5, 0, 20_000, 1));
     assert_eq!((seqs, more), ((5..=2345).collect(), 0));
 }
 
 #[test]
-fn refuses_empty_names() {
+fn refuses_empty_channel_id_and_login_uid() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    let refused = |request| runtime.block_on(sync(&log(0, 1), request)).unwrap_err().to_string();
-    assert_eq!(refused(MessageSync { channel_id: " ".into(), ..ask(0, 0, 1, 0) }), "channel_id不能为空！");
-    assert_eq!(refused(MessageSync { login_uid: String::new(), ..ask(0, 0, 1, 0) }), "login_uid不能为空！");
+    let error_text = |request| runtime.block_on(sync(&cluster_with_log(0, 1), request)).unwrap_err().to_string();
+    assert_eq!(error_text(MessageSync { channel_id: " ".into(), ..sync_request(0, 0, 1, 0) }), "channel_id不能为空！");
+    assert_eq!(error_text(MessageSync { login_uid: String::new(), ..sync_request(0, 0, 1, 0) }), "login_uid不能为空！");
 }
 
 #[test]
-fn logs_of_queries() {
-    let id = |channel, kind, login, internal| named_log(channel, ChannelType(kind), login, internal).map(|key| key.id.to_string());
+fn resolves_the_log_of_a_query() {
+    let id = |channel, kind, login, internal| resolve_query_log(channel, ChannelType(kind), login, internal).map(|key| key.id.to_string());
     assert_eq!(id("u2", 1, "u1", false), Ok("u2@u1".into()));
     assert_eq!(id("u2@u1", 1, "", true), Ok("u2@u1".into()));
     assert_eq!(id("g1", 2, "", false), Ok("g1".into()));
-    assert_eq!(id("u2", 1, "", false), Err(ApiError::text("login_uid不能为空")));
-    assert_eq!(id("", 2, "u1", false), Err(ApiError::text("channel_id不能为空")));
+    assert_eq!(id("u2", 1, "", false), Err(ApiError::bad_request("login_uid不能为空")));
+    assert_eq!(id("", 2, "u1", false), Err(ApiError::bad_request("channel_id不能为空")));
 }
 
 /// Reference model of the rules in `docs/protocol/semantics.md` §8. The log is a plain list.
-fn model(last: u64, start: u64, end: u64, limit: u64, up: bool) -> (Vec<u64>, u8) {
+fn model(last: u64, start: u64, end: u64, limit: u64, ascending: bool) -> (Vec<u64>, u8) {
     let log: Vec<u64> = (1..=last).collect();
     let newest = |all: Vec<u64>| {
         let keep = usize::try_from(limit).unwrap().min(all.len());
@@ -144,7 +144,7 @@ fn model(last: u64, start: u64, end: u64, limit: u64, up: bool) -> (Vec<u64>, u8
     };
     let seqs: Vec<u64> = if start == 0 && end == 0 {
         newest(log)
-    } else if up {
+    } else if ascending {
         let all = log.into_iter().filter(|&s| s >= start && (end == 0 || s < end));
         all.take(usize::try_from(if limit == 0 { SYNC_LIMIT_MAX } else { limit }).unwrap()).collect()
     } else if end <= start {
@@ -158,19 +158,19 @@ fn model(last: u64, start: u64, end: u64, limit: u64, up: bool) -> (Vec<u64>, u8
 
 proptest! {
     #[test]
-    fn agrees_with_the_rules(last in 1_u64..40, start in 0_u64..50, end in 0_u64..50, limit in 0_i64..30, up: bool, page in 1_usize..10) {
-        let log = log(last, page);
-        let (seqs, more, ..) = answer(&log, ask(start, end, limit, i64::from(up)));
-        prop_assert_eq!((seqs, more), model(last, start, end, u64::try_from(limit).unwrap(), up));
+    fn matches_the_reference_model(last in 1_u64..40, start in 0_u64..50, end in 0_u64..50, limit in 0_i64..30, ascending: bool, page_size in 1_usize..10) {
+        let cluster = cluster_with_log(last, page_size);
+        let (seqs, more, ..) = run_sync(&cluster, sync_request(start, end, limit, i64::from(ascending)));
+        prop_assert_eq!((seqs, more), model(last, start, end, u64::try_from(limit).unwrap(), ascending));
     }
 }
 
 #[test]
-fn broken_records_are_no_empty_page() {
+fn corrupt_records_fail_to_decode() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let channel = group("g1");
-    let request = pb::ReadRequest { channel: Some(reference(&channel)), first: 1, limit: 2, ..Default::default() };
-    let whole = runtime.block_on(log(2, 2).read(request)).unwrap().records;
-    assert_eq!(decode_page(&channel, &whole).unwrap().len(), 2);
-    assert!(matches!(decode_page(&channel, &whole[..whole.len() - 1]), Err(NodeError::Cluster(CallError::Mismatch))));
+    let request = pb::ReadRequest { channel: Some(channel_ref(&channel)), first: 1, limit: 2, ..Default::default() };
+    let records = runtime.block_on(cluster_with_log(2, 2).read(request)).unwrap().records;
+    assert_eq!(decode_page(&channel, &records).unwrap().len(), 2);
+    assert!(matches!(decode_page(&channel, &records[..records.len() - 1]), Err(NodeError::Cluster(CallError::Mismatch))));
 }

@@ -4,7 +4,7 @@ use wk_proto::cluster::v1 as cluster;
 use wk_proto::gateway::v1 as gateway;
 use wk_proto::lifecycle::v1::{RefusedMessage, TraceReply};
 use wk_proto::worker::v1 as worker;
-use wk_rpc::ClusterData;
+use wk_rpc::ClusterDataClient;
 use wk_telemetry::{IntCounter, Metrics};
 use wk_types::{Daemon, InstanceName, MessageId};
 
@@ -16,7 +16,7 @@ pub type ProcessMetrics = (InstanceName, String);
 
 /// Trace of a message in one process.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Noted {
+pub struct ProcessTrace {
     pub process: InstanceName,
     pub reply: TraceReply,
 }
@@ -26,7 +26,7 @@ pub struct Noted {
 pub trait Monitor: Send + Sync + 'static {
     /// Client connections, one page from each gateway.
     async fn connections(&self, request: gateway::ConnectionsRequest) -> Result<Vec<gateway::ConnectionsReply>, NodeError>;
-    /// Reports of user workers about logins, and the workers that do not answer.
+    /// Reports of user workers about logins, and the workers that do not respond.
     async fn logins(&self, request: worker::LoginsRequest) -> (Vec<worker::LoginsReply>, Vec<InstanceName>);
     /// Closes one connection, through the owner of its user.
     async fn kick(&self, request: worker::KickRequest) -> Result<(), NodeError>;
@@ -37,9 +37,9 @@ pub trait Monitor: Send + Sync + 'static {
     /// Nodes of the cluster, and the state of the cluster.
     async fn nodes(&self) -> Result<cluster::NodesReply, NodeError>;
     /// The replicated logs of the cluster daemon.
-    async fn groups(&self) -> Result<cluster::StatusReply, NodeError>;
+    async fn raft_groups(&self) -> Result<cluster::StatusReply, NodeError>;
     /// Entries of one of these logs.
-    async fn log(&self, request: cluster::LogRequest) -> Result<cluster::LogReply, NodeError>;
+    async fn raft_log(&self, request: cluster::LogRequest) -> Result<cluster::LogReply, NodeError>;
     /// Rows of a table in one bucket. With `through`, rows of many buckets, sorted by id.
     async fn rows(&self, request: cluster::RowsRequest) -> Result<cluster::RowsReply, NodeError>;
     /// Channels, selected like the rows in [`Monitor::rows`].
@@ -47,50 +47,50 @@ pub trait Monitor: Send + Sync + 'static {
     /// The newest rows of a table, or channels with messages.
     async fn newest(&self, request: cluster::NewestRequest) -> Result<cluster::NewestReply, NodeError>;
     /// Size of the messages of a channel, and the limits that apply to it.
-    async fn extent(&self, channel: cluster::ChannelRef) -> Result<cluster::ExtentReply, NodeError>;
+    async fn channel_extent(&self, channel: cluster::ChannelRef) -> Result<cluster::ExtentReply, NodeError>;
     /// Messages of all channels.
     async fn search(&self, request: cluster::SearchRequest) -> Result<cluster::SearchReply, NodeError>;
-    /// Metrics of every process that answers.
+    /// Metrics of every process that responds.
     async fn metrics(&self) -> Vec<ProcessMetrics>;
     /// Metrics of these daemons only, for callers that ask often.
-    async fn metrics_of(&self, daemons: &[Daemon]) -> Vec<ProcessMetrics> {
+    async fn metrics_for(&self, daemons: &[Daemon]) -> Vec<ProcessMetrics> {
         let mut pages = self.metrics().await;
         pages.retain(|(instance, _)| daemons.contains(&instance.daemon));
         pages
     }
-    /// Trace of a message, from every process that answers and knows it.
-    async fn noted(&self, message_id: MessageId) -> Vec<Noted>;
+    /// Trace of a message, from every process that responds and knows it.
+    async fn traces(&self, message_id: MessageId) -> Vec<ProcessTrace>;
     /// Refused messages that processes still remember.
-    async fn refused(&self) -> Vec<RefusedMessage>;
+    async fn refused_messages(&self) -> Vec<RefusedMessage>;
 }
 
 /// The implementation for a running node.
 #[derive(Clone)]
-pub struct Neighbours {
+pub struct LiveMonitor {
     /// Client of the cluster daemon.
-    pub data: ClusterData,
+    pub data: ClusterDataClient,
     /// Control calls to the other daemons.
     pub owners: Owners,
     /// Name of this process.
-    pub me: InstanceName,
+    pub local_name: InstanceName,
     /// Metrics of this process.
     pub registry: Metrics,
     /// Counts processes whose metrics are missing.
     pub failures: IntCounter,
 }
 
-impl std::fmt::Debug for Neighbours {
+impl std::fmt::Debug for LiveMonitor {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Neighbours").field("me", &self.me).finish_non_exhaustive()
+        f.debug_struct("LiveMonitor").field("local_name", &self.local_name).finish_non_exhaustive()
     }
 }
 
-impl Neighbours {
-    async fn gather(&self, wanted: impl Fn(Daemon) -> bool + Send + Sync) -> Vec<ProcessMetrics> {
-        let (mut pages, failed) = gather::pages(&self.owners.table(), self.me, &wanted).await;
-        self.failures.inc_by(failed);
-        if wanted(self.me.daemon) {
-            pages.push((self.me, self.registry.gather()));
+impl LiveMonitor {
+    async fn gather(&self, filter: impl Fn(Daemon) -> bool + Send + Sync) -> Vec<ProcessMetrics> {
+        let (mut pages, failures) = gather::fetch_metrics(&self.owners.table(), self.local_name, &filter).await;
+        self.failures.inc_by(failures);
+        if filter(self.local_name.daemon) {
+            pages.push((self.local_name, self.registry.gather()));
         }
         pages.sort_by_key(|(instance, _)| *instance);
         pages
@@ -98,7 +98,7 @@ impl Neighbours {
 }
 
 #[tonic::async_trait]
-impl Monitor for Neighbours {
+impl Monitor for LiveMonitor {
     async fn connections(&self, request: gateway::ConnectionsRequest) -> Result<Vec<gateway::ConnectionsReply>, NodeError> {
         Ok(self.owners.connections(request).await?)
     }
@@ -123,55 +123,55 @@ impl Monitor for Neighbours {
         Ok(self.owners.nodes().await?)
     }
 
-    async fn groups(&self) -> Result<cluster::StatusReply, NodeError> {
-        Ok(self.owners.groups().await?)
+    async fn raft_groups(&self) -> Result<cluster::StatusReply, NodeError> {
+        Ok(self.owners.raft_groups().await?)
     }
 
-    async fn log(&self, request: cluster::LogRequest) -> Result<cluster::LogReply, NodeError> {
-        Ok(self.owners.log(request).await?)
+    async fn raft_log(&self, request: cluster::LogRequest) -> Result<cluster::LogReply, NodeError> {
+        Ok(self.owners.raft_log(request).await?)
     }
 
     async fn rows(&self, request: cluster::RowsRequest) -> Result<cluster::RowsReply, NodeError> {
-        let sorted = request.through.is_some();
+        let wants_sorted = request.through.is_some();
         let reply = self.data.rows(request).await?;
-        if sorted && !reply.sorted { Err(NodeError::OlderCluster) } else { Ok(reply) }
+        if wants_sorted && !reply.sorted { Err(NodeError::ClusterOutdated) } else { Ok(reply) }
     }
 
     async fn channels(&self, request: cluster::ChannelsRequest) -> Result<cluster::ChannelsReply, NodeError> {
-        let sorted = request.through.is_some();
+        let wants_sorted = request.through.is_some();
         let reply = self.data.channels(request).await?;
-        if sorted && !reply.sorted { Err(NodeError::OlderCluster) } else { Ok(reply) }
+        if wants_sorted && !reply.sorted { Err(NodeError::ClusterOutdated) } else { Ok(reply) }
     }
 
     async fn newest(&self, request: cluster::NewestRequest) -> Result<cluster::NewestReply, NodeError> {
-        match self.data.newest(request).await {
+        match self.data.newest_rows(request).await {
             // A cluster daemon that does not know this request reads it as an empty one.
-            Err(err) if err.code() == cluster::Code::Rejected => Err(NodeError::OlderCluster),
+            Err(err) if err.code() == cluster::Code::Rejected => Err(NodeError::ClusterOutdated),
             reply => Ok(reply?),
         }
     }
 
-    async fn extent(&self, channel: cluster::ChannelRef) -> Result<cluster::ExtentReply, NodeError> {
-        Ok(self.data.extent(channel).await?)
+    async fn channel_extent(&self, channel: cluster::ChannelRef) -> Result<cluster::ExtentReply, NodeError> {
+        Ok(self.data.channel_disk_usage(channel).await?)
     }
 
     async fn search(&self, request: cluster::SearchRequest) -> Result<cluster::SearchReply, NodeError> {
         Ok(self.data.search(request).await?)
     }
 
-    async fn noted(&self, message_id: MessageId) -> Vec<Noted> {
-        gather::trace(&self.owners.table(), message_id).await
+    async fn traces(&self, message_id: MessageId) -> Vec<ProcessTrace> {
+        gather::fetch_traces(&self.owners.table(), message_id).await
     }
 
-    async fn refused(&self) -> Vec<RefusedMessage> {
-        gather::refused(&self.owners.table()).await
+    async fn refused_messages(&self) -> Vec<RefusedMessage> {
+        gather::fetch_refusals(&self.owners.table()).await
     }
 
     async fn metrics(&self) -> Vec<ProcessMetrics> {
         self.gather(|_| true).await
     }
 
-    async fn metrics_of(&self, daemons: &[Daemon]) -> Vec<ProcessMetrics> {
+    async fn metrics_for(&self, daemons: &[Daemon]) -> Vec<ProcessMetrics> {
         self.gather(|daemon| daemons.contains(&daemon)).await
     }
 }

@@ -1,108 +1,111 @@
 //! Creates, changes and removes operators, and sets their passwords.
 
-use super::made::{self, MadeError};
-use super::rights::OPERATORS;
-use super::{ADMIN, Account, Rights, SignIn};
-use crate::ledger::BACKEND;
+use super::rights::RESOURCE_OPERATORS;
+use super::stored_operators::{self, OperatorError};
+use super::{ADMIN, Account, Authenticator, Rights};
+use crate::audit_log::BACKEND;
 
-/// Allowed length of a password. The minimum makes guessing hopeless at [`crate::limits::SIGN_INS_OF_NODE`] attempts a minute. Unit: bytes.
+/// Allowed length of a password. The minimum makes guessing hopeless at [`crate::limits::SIGN_INS_PER_NODE_MAX`] attempts a minute. Unit: bytes.
 pub const PASSWORD_BYTES: std::ops::RangeInclusive<usize> = 8..=1000;
 
 /// Maximum length of a name. Unit: characters.
-pub const NAME_SIGNS_MAX: usize = 50;
+pub const NAME_CHARS_MAX: usize = 50;
 
 /// Source of an operator, which determines what the pages can change.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Origin {
+pub enum AccountOrigin {
     /// `auth.users` or `manager.password`. The pages can change nothing.
     Configured,
     /// The admin that was created at the first start. The pages can change the password.
-    First,
+    InitialAdmin,
     /// Created in the pages by this operator. The pages can change everything.
-    Made(String),
+    CreatedBy(String),
 }
 
 /// An operator in a list.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Known {
+pub struct OperatorInfo {
     pub name: String,
     pub rights: Rights,
-    pub origin: Origin,
+    pub origin: AccountOrigin,
 }
 
-/// Reserved names: the ledger uses them for authors that are not operators.
-const TAKEN: [&str; 2] = [BACKEND, "wkctl"];
+/// Reserved names: the audit log uses them for authors that are not operators.
+const RESERVED_NAMES: [&str; 2] = [BACKEND, "wkctl"];
 
 /// Returns whether a name is allowed. Names must be easy to distinguish, and valid in the configuration.
-pub fn is_name(name: &str) -> bool {
-    let plain = |sign: char| sign.is_alphanumeric() || "._-@".contains(sign);
-    !TAKEN.contains(&name) && !name.is_empty() && name.chars().count() <= NAME_SIGNS_MAX && name.chars().all(plain)
+pub fn is_valid_name(name: &str) -> bool {
+    let is_allowed = |ch: char| ch.is_alphanumeric() || "._-@".contains(ch);
+    !RESERVED_NAMES.contains(&name) && !name.is_empty() && name.chars().count() <= NAME_CHARS_MAX && name.chars().all(is_allowed)
 }
 
 /// Returns whether a password is allowed.
-pub fn is_password(password: &str) -> bool {
+pub fn is_valid_password(password: &str) -> bool {
     PASSWORD_BYTES.contains(&password.len()) && !password.contains(char::is_control)
 }
 
-impl SignIn {
+impl Authenticator {
     /// Returns all operators that can sign in.
-    pub fn everybody(&self) -> Vec<Known> {
-        let configured =
-            self.users.iter().map(|user| Known { name: user.name.to_string(), rights: user.rights.clone(), origin: Origin::Configured });
-        let origin = if self.password.is_empty() { Origin::First } else { Origin::Configured };
-        let admin = self.has_admin().then(|| Known { name: ADMIN.to_owned(), rights: Rights::all(), origin });
-        let mut all: Vec<Known> = admin.into_iter().chain(configured).collect();
-        for made in self.made.all() {
+    pub fn list_operators(&self) -> Vec<OperatorInfo> {
+        let configured = self.users.iter().map(|user| OperatorInfo {
+            name: user.name.to_string(),
+            rights: user.rights.clone(),
+            origin: AccountOrigin::Configured,
+        });
+        let origin = if self.admin_password.is_empty() { AccountOrigin::InitialAdmin } else { AccountOrigin::Configured };
+        let admin = self.has_admin().then(|| OperatorInfo { name: ADMIN.to_owned(), rights: Rights::all(), origin });
+        let mut all: Vec<OperatorInfo> = admin.into_iter().chain(configured).collect();
+        for stored in self.stored.all() {
             // An operator of the configuration may have taken the name since.
-            if !all.iter().any(|known| known.name == made.name) {
-                all.push(Known { rights: made.rights(), name: made.name, origin: Origin::Made(made.by) });
+            if !all.iter().any(|info| info.name == stored.name) {
+                all.push(OperatorInfo { rights: stored.rights(), name: stored.name, origin: AccountOrigin::CreatedBy(stored.created_by) });
             }
         }
         all
     }
 
     /// Creates an operator. Call this and the next two functions on a blocking thread, because hashing a password takes time.
-    pub fn make(&self, name: &str, password: &str, rights: &Rights, by: &str) -> Result<(), MadeError> {
+    pub fn create_operator(&self, name: &str, password: &str, rights: &Rights, created_by: &str) -> Result<(), OperatorError> {
         if self.users.iter().any(|user| &*user.name == name) || name == ADMIN {
-            return Err(MadeError::Taken);
+            return Err(OperatorError::NameTaken);
         }
-        self.made.change(|operators| made::add(operators, name, password, rights, by))
+        self.stored.modify(|operators| stored_operators::add(operators, name, password, rights, created_by))
     }
 
     /// Changes the rights of an operator who was created in the pages. Also changes the password, unless `password` is empty. Existing sessions end.
-    pub fn alter(&self, name: &str, password: &str, rights: &Rights) -> Result<(), MadeError> {
-        self.made.change(|operators| {
-            if !rights.change(OPERATORS) && !self.others_manage(operators, name) {
-                return Err(MadeError::Last);
+    pub fn update_operator(&self, name: &str, password: &str, rights: &Rights) -> Result<(), OperatorError> {
+        self.stored.modify(|operators| {
+            if !rights.can_write(RESOURCE_OPERATORS) && !self.has_other_manager(operators, name) {
+                return Err(OperatorError::LastManager);
             }
-            made::alter(operators, name, Some(password).filter(|password| !password.is_empty()), Some(rights))
+            stored_operators::update(operators, name, Some(password).filter(|password| !password.is_empty()), Some(rights))
         })
     }
 
     /// Removes an operator who was created in the pages, and ends this operator's sessions.
-    pub fn remove(&self, name: &str) -> Result<(), MadeError> {
-        self.made.change(|operators| {
-            if !self.others_manage(operators, name) {
-                return Err(MadeError::Last);
+    pub fn remove_operator(&self, name: &str) -> Result<(), OperatorError> {
+        self.stored.modify(|operators| {
+            if !self.has_other_manager(operators, name) {
+                return Err(OperatorError::LastManager);
             }
-            made::remove(operators, name)
+            stored_operators::remove(operators, name)
         })
     }
 
     /// Changes the password of an operator, unless it comes from the configuration.
-    pub fn set_password(&self, name: &str, password: &str) -> Result<(), MadeError> {
+    pub fn set_password(&self, name: &str, password: &str) -> Result<(), OperatorError> {
         match self.account(name) {
-            Some(Account::Made(_)) => self.made.change(|operators| made::alter(operators, name, Some(password), None)),
-            Some(Account::Admin) if self.password.is_empty() => Ok(self.file.set(password)?),
-            _ => Err(MadeError::Missing),
+            Some(Account::Stored(_)) => self.stored.modify(|operators| stored_operators::update(operators, name, Some(password), None)),
+            Some(Account::Admin) if self.admin_password.is_empty() => Ok(self.password_file.set(password)?),
+            _ => Err(OperatorError::NotFound),
         }
     }
 
     /// Returns whether another operator could manage operators.
-    fn others_manage(&self, operators: &[made::Made], name: &str) -> bool {
+    fn has_other_manager(&self, operators: &[stored_operators::StoredOperator], name: &str) -> bool {
         self.has_admin()
-            || self.users.iter().any(|user| user.rights.change(OPERATORS))
-            || operators.iter().any(|made| made.name != name && made.rights().change(OPERATORS))
+            || self.users.iter().any(|user| user.rights.can_write(RESOURCE_OPERATORS))
+            || operators.iter().any(|stored| stored.name != name && stored.rights().can_write(RESOURCE_OPERATORS))
     }
 }
 
@@ -112,73 +115,79 @@ mod tests {
 
     use wk_config::{Config, Secret};
 
-    use super::super::rights::{NODE, PEOPLE};
+    use super::super::rights::{RESOURCE_NODE, RESOURCE_USERS};
     use super::*;
 
-    const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+    const LOCALHOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
-    fn open(data: &std::path::Path, users: &[&str]) -> SignIn {
+    fn open(data_dir: &std::path::Path, users: &[&str]) -> Authenticator {
         let auth = wk_config::Auth { users: users.iter().map(|user| Secret::new(*user)).collect(), ..Default::default() };
-        SignIn::open(&Config { data_dir: data.display().to_string(), auth, ..Config::default() }, |_| String::new())
+        Authenticator::open(&Config { data_dir: data_dir.display().to_string(), auth, ..Config::default() }, |_| String::new())
     }
 
     #[tokio::test]
-    async fn a_change_ends_the_sessions_of_that_operator_at_once_and_in_every_process() {
-        let data = tempfile::tempdir().unwrap();
-        let (here, other) = (open(data.path(), &["ann:pwd:*"]), open(data.path(), &["ann:pwd:*"]));
-        here.make("ben", "password of ben", &Rights::to_tasks(&[PEOPLE], true), "ann").unwrap();
+    async fn operator_change_ends_sessions_in_every_process() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let (local, other) = (open(data_dir.path(), &["ann:pwd:*"]), open(data_dir.path(), &["ann:pwd:*"]));
+        local.create_operator("ben", "password of ben", &Rights::with_write_access(&[RESOURCE_USERS], true), "ann").unwrap();
         let session = || async {
-            let ben = other.check(HERE, "ben", "password of ben").await.unwrap();
-            (other.session(&ben), other.token(&ben).0)
+            let ben = other.sign_in(LOCALHOST, "ben", "password of ben").await.unwrap();
+            (other.issue_session(&ben), other.issue_token(&ben).0)
         };
-        let ann = here.session(&here.check(HERE, "ann", "pwd").await.unwrap());
-        let (first, program) = session().await;
-        assert!(other.visitor(&first).unwrap().rights.change(PEOPLE) && other.bearer(&program).is_ok());
-        here.alter("ben", "", &Rights::to_tasks(&[NODE], true)).unwrap();
-        assert!(other.visitor(&first).is_none() && other.bearer(&program).is_err());
-        let (second, program) = session().await;
-        assert!(!other.visitor(&second).unwrap().rights.change(PEOPLE));
-        here.remove("ben").unwrap();
+        let ann = local.issue_session(&local.sign_in(LOCALHOST, "ann", "pwd").await.unwrap());
+        let (first, token) = session().await;
+        assert!(other.verify_session(&first).unwrap().rights.can_write(RESOURCE_USERS) && other.verify_token(&token).is_ok());
+        local.update_operator("ben", "", &Rights::with_write_access(&[RESOURCE_NODE], true)).unwrap();
+        assert!(other.verify_session(&first).is_none() && other.verify_token(&token).is_err());
+        let (second, token) = session().await;
+        assert!(!other.verify_session(&second).unwrap().rights.can_write(RESOURCE_USERS));
+        local.remove_operator("ben").unwrap();
         assert!(
-            other.visitor(&second).is_none()
-                && other.bearer(&program).is_err()
-                && other.check(HERE, "ben", "password of ben").await.is_err()
+            other.verify_session(&second).is_none()
+                && other.verify_token(&token).is_err()
+                && other.sign_in(LOCALHOST, "ben", "password of ben").await.is_err()
         );
-        here.make("ben", "password of ben", &Rights::to_tasks(&[NODE], true), "ann").unwrap();
-        assert!(other.visitor(&second).is_none(), "another one of the same name");
-        assert!(here.visitor(&ann).is_some());
+        local.create_operator("ben", "password of ben", &Rights::with_write_access(&[RESOURCE_NODE], true), "ann").unwrap();
+        assert!(other.verify_session(&second).is_none(), "another one of the same name");
+        assert!(local.verify_session(&ann).is_some());
     }
 
     #[tokio::test]
-    async fn names_of_the_configuration_go_on_and_cannot_be_taken() {
-        let data = tempfile::tempdir().unwrap();
-        let sign_in = open(data.path(), &["ann:pwd:*", "guest:guest:[*:r]"]);
+    async fn configured_names_take_priority_and_are_reserved() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let auth = open(data_dir.path(), &["ann:pwd:*", "guest:guest:[*:r]"]);
         for taken in ["ann", "guest", ADMIN] {
-            assert!(matches!(sign_in.make(taken, "another one", &Rights::all(), "ann"), Err(MadeError::Taken)), "{taken}");
-            assert!(matches!(sign_in.remove(taken), Err(MadeError::Missing)));
+            assert!(matches!(auth.create_operator(taken, "another one", &Rights::all(), "ann"), Err(OperatorError::NameTaken)), "{taken}");
+            assert!(matches!(auth.remove_operator(taken), Err(OperatorError::NotFound)));
         }
-        assert!(matches!(sign_in.set_password("ann", "another one"), Err(MadeError::Missing)));
-        sign_in.make("ben", "password of ben", &Rights::all(), "ann").unwrap();
-        let later = open(data.path(), &["ben:of the file:[*:r]"]);
-        assert!(later.check(HERE, "ben", "password of ben").await.is_err());
-        assert_eq!(later.check(HERE, "ben", "of the file").await.unwrap().rights.to_string(), "*:r");
-        assert_eq!(later.everybody().len(), 1);
-        assert!(is_name("李雷@b-c.d_1") && !["", "a:b", "a b", "a\u{202E}b", "backend", &"x".repeat(51)].into_iter().any(is_name));
+        assert!(matches!(auth.set_password("ann", "another one"), Err(OperatorError::NotFound)));
+        auth.create_operator("ben", "password of ben", &Rights::all(), "ann").unwrap();
+        let reconfigured = open(data_dir.path(), &["ben:of the file:[*:r]"]);
+        assert!(reconfigured.sign_in(LOCALHOST, "ben", "password of ben").await.is_err());
+        assert_eq!(reconfigured.sign_in(LOCALHOST, "ben", "of the file").await.unwrap().rights.to_string(), "*:r");
+        assert_eq!(reconfigured.list_operators().len(), 1);
+        assert!(
+            is_valid_name("李雷@b-c.d_1") && !["", "a:b", "a b", "a\u{202E}b", "backend", &"x".repeat(51)].into_iter().any(is_valid_name)
+        );
     }
 
     #[test]
-    fn the_last_one_who_may_manage_operators_stays() {
-        let data = tempfile::tempdir().unwrap();
-        let sign_in = open(data.path(), &["guest:guest:[*:r]"]);
-        let (boss, clerk) = (Rights::to_tasks(&[OPERATORS], true), Rights::to_tasks(&[PEOPLE], true));
-        sign_in.make("ben", "password", &boss, "guest").unwrap();
-        sign_in.make("eve", "password", &clerk, "guest").unwrap();
-        assert!(matches!(sign_in.remove("ben"), Err(MadeError::Last)) && matches!(sign_in.alter("ben", "", &clerk), Err(MadeError::Last)));
-        sign_in.alter("eve", "", &boss).unwrap();
-        sign_in.remove("ben").unwrap();
-        assert!(matches!(sign_in.remove("eve"), Err(MadeError::Last)));
+    fn last_manager_of_operators_cannot_be_removed() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let auth = open(data_dir.path(), &["guest:guest:[*:r]"]);
+        let (manager_rights, user_rights) =
+            (Rights::with_write_access(&[RESOURCE_OPERATORS], true), Rights::with_write_access(&[RESOURCE_USERS], true));
+        auth.create_operator("ben", "password", &manager_rights, "guest").unwrap();
+        auth.create_operator("eve", "password", &user_rights, "guest").unwrap();
+        assert!(
+            matches!(auth.remove_operator("ben"), Err(OperatorError::LastManager))
+                && matches!(auth.update_operator("ben", "", &user_rights), Err(OperatorError::LastManager))
+        );
+        auth.update_operator("eve", "", &manager_rights).unwrap();
+        auth.remove_operator("ben").unwrap();
+        assert!(matches!(auth.remove_operator("eve"), Err(OperatorError::LastManager)));
         // A password for admin can always be created on the machine itself.
-        sign_in.file.set("password").unwrap();
-        sign_in.remove("eve").unwrap();
+        auth.password_file.set("password").unwrap();
+        auth.remove_operator("eve").unwrap();
     }
 }

@@ -9,17 +9,17 @@ pub struct Rights(Vec<(String, String)>);
 impl Rights {
     /// Returns the right to everything.
     pub fn all() -> Self {
-        Self::of(&["*"], "*")
+        Self::for_resources(&["*"], "*")
     }
 
-    fn of(resources: &[&str], actions: &str) -> Self {
+    fn for_resources(resources: &[&str], actions: &str) -> Self {
         Self(resources.iter().map(|resource| ((*resource).to_owned(), actions.to_owned())).collect())
     }
 
     /// Returns the rights of a backend. COMPAT: on the business port, the manager token does not identify an operator, so it gives no rights to
     /// plugins.
-    pub fn of_backend() -> Self {
-        Self::of(&["slotMigrate", "slotElection", "clusterchannelMigrate", "clusterchannelStart", "clusterchannelStop"], "*")
+    pub fn for_backend() -> Self {
+        Self::for_resources(&["slotMigrate", "slotElection", "clusterchannelMigrate", "clusterchannelStart", "clusterchannelStop"], "*")
     }
 
     /// Parses the third part of an entry in `auth.users`: `*` or `[resource:actions,…]`.
@@ -32,56 +32,56 @@ impl Rights {
         Self(list.split(',').map(entry).filter(|(resource, _)| !resource.is_empty()).collect())
     }
 
-    /// Returns whether this resource may be changed. The right [`PEOPLE`] includes the resource `*`.
-    pub fn change(&self, resource: &str) -> bool {
-        let has = |name: &str| self.0.iter().any(|(of, actions)| of == name && actions.contains(['*', 'w']));
+    /// Returns whether this resource may be changed. The right [`RESOURCE_USERS`] includes the resource `*`.
+    pub fn can_write(&self, resource: &str) -> bool {
+        let has = |name: &str| self.0.iter().any(|(entry_resource, actions)| entry_resource == name && actions.contains(['*', 'w']));
         has("*")
             || has(resource)
             || match resource {
-                PEOPLE | "*" => has(PEOPLE),
+                RESOURCE_USERS | "*" => has(RESOURCE_USERS),
                 // An installed program can read all files of the node, including the key that signs sessions.
-                INSTALL => has(OPERATORS),
-                OPERATORS => false,
-                _ => has(NODE),
+                RESOURCE_INSTALL => has(RESOURCE_OPERATORS),
+                RESOURCE_OPERATORS => false,
+                _ => has(RESOURCE_NODE),
             }
     }
 
     /// Returns whether the operator has only read access.
-    pub fn changes_nothing(&self) -> bool {
-        !self.0.iter().any(|(of, actions)| !of.eq_ignore_ascii_case(TEXTS) && actions.contains(['*', 'w']))
+    pub fn is_read_only(&self) -> bool {
+        !self.0.iter().any(|(resource, actions)| !resource.eq_ignore_ascii_case(RESOURCE_TEXTS) && actions.contains(['*', 'w']))
     }
 
-    /// Returns write access for these *tasks* (groups of resources, such as [`NODE`]), and read access to everything.
-    pub fn to_tasks(tasks: &[&str], reads_texts: bool) -> Self {
-        let texts = (!reads_texts).then(|| (TEXTS.to_owned(), "none".to_owned()));
-        let look = ("*".to_owned(), "r".to_owned());
-        Self([look].into_iter().chain(Self::of(tasks, "rw").0).chain(texts).collect())
+    /// Returns write access for these resources, such as [`RESOURCE_NODE`], and read access to everything.
+    pub fn with_write_access(resources: &[&str], can_read_texts: bool) -> Self {
+        let texts = (!can_read_texts).then(|| (RESOURCE_TEXTS.to_owned(), "none".to_owned()));
+        let read_all = ("*".to_owned(), "r".to_owned());
+        Self([read_all].into_iter().chain(Self::for_resources(resources, "rw").0).chain(texts).collect())
     }
 }
 
-/// Task: processes, settings, cluster, webhooks, plugins.
-pub const NODE: &str = "node";
-/// Task: users, channels and their messages.
-pub const PEOPLE: &str = "people";
-/// Task: other operators. An operator with this task can grant themselves every right.
-pub const OPERATORS: &str = "operators";
+/// Group of resources: processes, settings, cluster, webhooks, plugins.
+pub const RESOURCE_NODE: &str = "node";
+/// Group of resources: users, channels and their messages.
+pub const RESOURCE_USERS: &str = "people";
+/// Other operators. An operator with write access to them can grant themselves every right.
+pub const RESOURCE_OPERATORS: &str = "operators";
 
-/// Right to install plugins. As with [`OPERATORS`], an operator can use it to gain every other right.
-pub const INSTALL: &str = "pluginInstall";
+/// Right to install plugins. As with [`RESOURCE_OPERATORS`], an operator can use it to gain every other right.
+pub const RESOURCE_INSTALL: &str = "pluginInstall";
 
 /// Resource that controls whether an operator may read messages of users: `texts:none`.
-const TEXTS: &str = "texts";
+const RESOURCE_TEXTS: &str = "texts";
 
 impl Rights {
     /// Returns whether the texts of messages may be read. This is allowed unless an entry for `texts` forbids it, which has priority over `*`.
-    pub fn read_texts(&self) -> bool {
+    pub fn can_read_texts(&self) -> bool {
         let allows = |actions: &str| actions.contains(['*', 'r']) && actions.chars().all(|action| "*rw".contains(action));
-        self.0.iter().filter(|(of, _)| of.eq_ignore_ascii_case(TEXTS)).all(|(_, actions)| allows(actions))
+        self.0.iter().filter(|(resource, _)| resource.eq_ignore_ascii_case(RESOURCE_TEXTS)).all(|(_, actions)| allows(actions))
     }
 }
 
-/// Returns whether answers of this route of the manager port may contain texts of messages. Pages of plugins may contain anything.
-pub fn may_have_texts(path: &str) -> bool {
+/// Returns whether responses of this route of the manager port may contain texts of messages. Pages of plugins may contain anything.
+pub fn may_expose_texts(path: &str) -> bool {
     matches!(path, "/cluster/messages" | "/cluster/message/eventsync" | "/plugin/log") || path.starts_with("/plugins/")
 }
 
@@ -96,7 +96,7 @@ impl std::fmt::Display for Rights {
 }
 
 /// Returns the resource that a request changes. `None`: it changes nothing, or nothing that needs a right.
-pub fn changed(method: &Method, path: &str) -> Option<&'static str> {
+pub fn written_resource(method: &Method, path: &str) -> Option<&'static str> {
     if matches!(*method, Method::GET | Method::HEAD) {
         return None;
     }
@@ -110,22 +110,22 @@ pub fn changed(method: &Method, path: &str) -> Option<&'static str> {
         ["pluginconfig", _] => Some("pluginConfigUpdate"),
         ["plugin", "bind"] => Some("pluginUserAdd"),
         ["plugin", "unbind"] => Some("pluginUserDelete"),
-        ["plugin", "install"] => Some(INSTALL),
+        ["plugin", "install"] => Some(RESOURCE_INSTALL),
         ["plugin", _] => Some("pluginUninstall"),
         _ => None,
     }
 }
 
-/// Like [`changed`], for the manager port, where read-only operators can sign in. Every route needs a right unless it is known to be read-only, so
+/// Like [`written_resource`], for the manager port, where read-only operators can sign in. Every route needs a right unless it is known to be read-only, so
 /// new routes are protected by default.
-pub fn changed_by_operators(method: &Method, path: &str) -> Option<&'static str> {
+pub fn written_manager_resource(method: &Method, path: &str) -> Option<&'static str> {
     match path {
         _ if matches!(*method, Method::GET | Method::HEAD) => None,
         // These routes only read, although they have a body.
         "/cluster/channel/status" | "/cluster/message/eventsync" => None,
-        "/conn/kick" | "/conn/remove" => Some(PEOPLE),
+        "/conn/kick" | "/conn/remove" => Some(RESOURCE_USERS),
         "/user/update_plugin_no" => Some("pluginUserAdd"),
-        _ => changed(method, path).or(Some(NODE)),
+        _ => written_resource(method, path).or(Some(RESOURCE_NODE)),
     }
 }
 
@@ -134,34 +134,41 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rights_are_read_and_written_as_in_the_original() {
-        for (text, written) in [("*", "*:*"), ("[*:r]", "*:r"), ("[slotMigrate:rw, slotElection:r]", "slotMigrate:rw,slotElection:r")] {
-            assert_eq!(Rights::parse(text).to_string(), written);
+    fn parses_and_formats_rights_like_the_original() {
+        for (text, formatted) in [("*", "*:*"), ("[*:r]", "*:r"), ("[slotMigrate:rw, slotElection:r]", "slotMigrate:rw,slotElection:r")] {
+            assert_eq!(Rights::parse(text).to_string(), formatted);
         }
-        let some = Rights::parse("[slotMigrate:rw,slotElection:r]");
-        assert!(some.change("slotMigrate") && !some.change("slotElection") && !some.change("pluginUninstall"));
-        assert!(Rights::all().change("anything") && !Rights::parse("[*:r]").change("anything"));
+        let partial = Rights::parse("[slotMigrate:rw,slotElection:r]");
+        assert!(partial.can_write("slotMigrate") && !partial.can_write("slotElection") && !partial.can_write("pluginUninstall"));
+        assert!(Rights::all().can_write("anything") && !Rights::parse("[*:r]").can_write("anything"));
     }
 
     #[test]
-    fn a_task_has_its_changes_and_no_others() {
-        let may = |rights: &Rights| [NODE, "pluginUserAdd", "slotMigrate", PEOPLE, OPERATORS, "*"].map(|resource| rights.change(resource));
-        let installs = |rights| Rights::parse(rights).change(INSTALL);
-        assert!(installs("*") && installs("[operators:rw]") && installs("[pluginInstall:rw]"));
-        assert!(!installs("[*:r,node:rw,people:rw,pluginUninstall:rw]"));
-        assert_eq!(may(&Rights::parse("*")), [true; 6], "operators of the configuration go on");
-        assert_eq!(may(&Rights::parse("[*:r]")), [false; 6]);
-        assert_eq!(may(&Rights::to_tasks(&[NODE], true)), [true, true, true, false, false, false]);
-        assert_eq!(may(&Rights::to_tasks(&[PEOPLE], true)), [false, false, false, true, false, true]);
-        assert_eq!(may(&Rights::to_tasks(&[NODE, PEOPLE], true)), [true, true, true, true, false, true]);
-        let clerk = Rights::to_tasks(&[OPERATORS], false);
-        assert!(clerk.change(OPERATORS) && !clerk.read_texts() && clerk.to_string() == "*:r,operators:rw,texts:none");
-        assert_eq!(Rights::parse(&clerk.to_string()), clerk);
+    fn resource_group_grants_only_its_own_writes() {
+        let writable = |rights: &Rights| {
+            [RESOURCE_NODE, "pluginUserAdd", "slotMigrate", RESOURCE_USERS, RESOURCE_OPERATORS, "*"]
+                .map(|resource| rights.can_write(resource))
+        };
+        let can_install = |rights| Rights::parse(rights).can_write(RESOURCE_INSTALL);
+        assert!(can_install("*") && can_install("[operators:rw]") && can_install("[pluginInstall:rw]"));
+        assert!(!can_install("[*:r,node:rw,people:rw,pluginUninstall:rw]"));
+        assert_eq!(writable(&Rights::parse("*")), [true; 6], "operators of the configuration go on");
+        assert_eq!(writable(&Rights::parse("[*:r]")), [false; 6]);
+        assert_eq!(writable(&Rights::with_write_access(&[RESOURCE_NODE], true)), [true, true, true, false, false, false]);
+        assert_eq!(writable(&Rights::with_write_access(&[RESOURCE_USERS], true)), [false, false, false, true, false, true]);
+        assert_eq!(writable(&Rights::with_write_access(&[RESOURCE_NODE, RESOURCE_USERS], true)), [true, true, true, true, false, true]);
+        let operator_admin = Rights::with_write_access(&[RESOURCE_OPERATORS], false);
+        assert!(
+            operator_admin.can_write(RESOURCE_OPERATORS)
+                && !operator_admin.can_read_texts()
+                && operator_admin.to_string() == "*:r,operators:rw,texts:none"
+        );
+        assert_eq!(Rights::parse(&operator_admin.to_string()), operator_admin);
     }
 
     #[test]
-    fn texts_are_withheld_by_name_alone() {
-        for (rights, reads) in [
+    fn only_an_explicit_entry_denies_reading_texts() {
+        for (rights, expected) in [
             ("*", true),
             ("[*:r]", true),
             ("[slotMigrate:rw]", true),
@@ -171,21 +178,21 @@ mod tests {
             ("[*:*,Texts:]", false),
             ("[texts:r,texts:no]", false),
         ] {
-            assert_eq!(Rights::parse(rights).read_texts(), reads, "{rights}");
+            assert_eq!(Rights::parse(rights).can_read_texts(), expected, "{rights}");
         }
     }
 
     #[test]
-    fn a_request_names_what_it_changes() {
-        let of = |path| changed(&Method::POST, path);
-        assert_eq!(of("/cluster/slots/1/election"), Some("slotElection"));
-        assert_eq!(of("/pluginconfig/wk.x"), Some("pluginConfigUpdate"));
-        assert_eq!((of("/plugin/install"), of("/plugin/restart")), (Some(INSTALL), Some("pluginUninstall")));
-        assert_eq!((of("/conn/kick"), changed(&Method::GET, "/plugin/bind")), (None, None));
-        let by_operators = |path| changed_by_operators(&Method::POST, path);
+    fn maps_requests_to_the_resource_they_write() {
+        let resource_for = |path| written_resource(&Method::POST, path);
+        assert_eq!(resource_for("/cluster/slots/1/election"), Some("slotElection"));
+        assert_eq!(resource_for("/pluginconfig/wk.x"), Some("pluginConfigUpdate"));
+        assert_eq!((resource_for("/plugin/install"), resource_for("/plugin/restart")), (Some(RESOURCE_INSTALL), Some("pluginUninstall")));
+        assert_eq!((resource_for("/conn/kick"), written_resource(&Method::GET, "/plugin/bind")), (None, None));
+        let manager_resource_for = |path| written_manager_resource(&Method::POST, path);
         assert_eq!(
-            (by_operators("/conn/kick"), by_operators("/plugins/x/y"), by_operators("/new")),
-            (Some(PEOPLE), Some(NODE), Some(NODE))
+            (manager_resource_for("/conn/kick"), manager_resource_for("/plugins/x/y"), manager_resource_for("/new")),
+            (Some(RESOURCE_USERS), Some(RESOURCE_NODE), Some(RESOURCE_NODE))
         );
     }
 }

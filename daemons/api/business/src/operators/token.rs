@@ -21,12 +21,13 @@ pub(super) struct Claims {
     pub(super) username: String,
     /// Keyed hash of the operator's password, so that a new password makes the token invalid.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub(super) mark: String,
+    #[serde(rename = "mark")]
+    pub(super) fingerprint: String,
 }
 
-/// Returns the claims of a valid token. `now`: seconds since 1970.
-pub(super) fn read(key: &Key, token: &str, now: u64) -> Result<Claims, TokenError> {
-    wk_token::read::<Claims>(key, token).and_then(|claims| if claims.exp > now { Ok(claims) } else { Err(TokenError::Invalid) })
+/// Returns the claims of a valid token. `now_s`: seconds since 1970.
+pub(super) fn verify(key: &Key, token: &str, now_s: u64) -> Result<Claims, TokenError> {
+    wk_token::verify::<Claims>(key, token).and_then(|claims| if claims.exp > now_s { Ok(claims) } else { Err(TokenError::Invalid) })
 }
 
 #[cfg(test)]
@@ -36,14 +37,14 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_token_counts_for_its_time() {
+    fn token_is_valid_until_it_expires() {
         let key = Key::new(HMAC_SHA256, b"one");
-        let claims = Claims { iss: "w".into(), iat: 10, exp: 20, username: "ann".into(), mark: String::new() };
+        let claims = Claims { iss: "w".into(), iat: 10, exp: 20, username: "ann".into(), fingerprint: String::new() };
         let token = wk_token::sign(&key, &claims);
-        assert_eq!(read(&key, &token, 19), Ok(claims));
-        assert_eq!(read(&key, &token, 20), Err(TokenError::Invalid));
+        assert_eq!(verify(&key, &token, 19), Ok(claims));
+        assert_eq!(verify(&key, &token, 20), Err(TokenError::Invalid));
         // Programs that know `jwt.secret` set only the required claims.
-        let short = wk_token::sign(&key, &json!({"username": "ann", "exp": 20}));
-        assert_eq!(read(&key, &short, 19).map(|claims| claims.username), Ok("ann".into()));
+        let minimal = wk_token::sign(&key, &json!({"username": "ann", "exp": 20}));
+        assert_eq!(verify(&key, &minimal, 19).map(|claims| claims.username), Ok("ann".into()));
     }
 }

@@ -1,4 +1,4 @@
-//! Routes and pages of plugins: forwards a request to the plugin, and returns its answer.
+//! Routes and pages of plugins: forwards a request to the plugin, and returns its response.
 
 use axum::Extension;
 use axum::body::Bytes;
@@ -7,11 +7,11 @@ use axum::response::{IntoResponse as _, Response};
 use tonic::{Code, Status as Refusal};
 use wk_proto::plugin::v1 as pb;
 
-use super::{PluginHost, is_absent};
-use crate::error::{CarriedOut, Problem, json};
+use super::{PluginHost, is_plugin_absent};
+use crate::error::{Executed, Problem, json_response};
 
 /// Headers that are not forwarded: hop-by-hop headers (RFC 9110 §7.6.1), and the length, which is computed again.
-const OF_THE_CONNECTION: [HeaderName; 7] = [
+const HOP_BY_HOP_HEADERS: [HeaderName; 7] = [
     header::CONNECTION,
     header::TE,
     header::TRAILER,
@@ -23,8 +23,8 @@ const OF_THE_CONNECTION: [HeaderName; 7] = [
 
 /// A request to a plugin.
 #[derive(Debug)]
-pub struct Asked {
-    pub no: String,
+pub struct PluginRequest {
+    pub plugin_no: String,
     pub method: Method,
     /// Decoded, with a leading slash.
     pub path: String,
@@ -34,47 +34,47 @@ pub struct Asked {
     pub body: Bytes,
 }
 
-pub async fn ask(host: &PluginHost, asked: Asked) -> Response {
+pub async fn forward(host: &PluginHost, incoming: PluginRequest) -> Response {
     let header = |(name, value): (&HeaderName, &HeaderValue)| pb::Pair {
         name: name.to_string(),
         // Plugins expect texts in UTF-8.
         value: String::from_utf8_lossy(value.as_bytes()).into_owned(),
     };
     let request = pb::RouteRequest {
-        no: asked.no,
-        method: asked.method.to_string(),
-        path: asked.path,
-        headers: asked.headers.iter().filter(|(name, _)| *name != header::HOST).map(header).collect(),
-        query: asked.query.into_iter().map(|(name, value)| pb::Pair { name, value }).collect(),
-        body: asked.body,
+        no: incoming.plugin_no,
+        method: incoming.method.to_string(),
+        path: incoming.path,
+        headers: incoming.headers.iter().filter(|(name, _)| *name != header::HOST).map(header).collect(),
+        query: incoming.query.into_iter().map(|(name, value)| pb::Pair { name, value }).collect(),
+        body: incoming.body,
     };
     match host.call(|mut host| async move { host.route(request).await }).await {
-        Ok(reply) => answer(reply),
-        Err(refusal) => refuse(&refusal),
+        Ok(reply) => to_response(reply),
+        Err(refusal) => error_response(&refusal),
     }
 }
 
-fn answer(reply: pb::RouteReply) -> Response {
+fn to_response(reply: pb::RouteReply) -> Response {
     let status = u16::try_from(reply.status).ok().and_then(|status| StatusCode::from_u16(status).ok());
     let status = status.filter(|status| !status.is_informational()).unwrap_or(StatusCode::BAD_GATEWAY);
     let mut headers = HeaderMap::new();
     for pair in reply.headers {
         // Leave out headers that HTTP does not allow.
         if let (Ok(name), Ok(value)) = (HeaderName::try_from(pair.name), HeaderValue::try_from(pair.value))
-            && !OF_THE_CONNECTION.contains(&name)
+            && !HOP_BY_HOP_HEADERS.contains(&name)
         {
             headers.insert(name, value);
         }
     }
-    (status, headers, Extension(CarriedOut), reply.body).into_response()
+    (status, headers, Extension(Executed), reply.body).into_response()
 }
 
 /// COMPAT: for a missing plugin, the HTTP status is 400 and the status in the body is 404 or 503.
-fn refuse(refusal: &Refusal) -> Response {
+fn error_response(refusal: &Refusal) -> Response {
     let text = refusal.message();
-    if is_absent(refusal) {
+    if is_plugin_absent(refusal) {
         let status = if refusal.code() == Code::NotFound { 404 } else { 503 };
-        return json(StatusCode::BAD_REQUEST, &Problem::new(text, status));
+        return json_response(StatusCode::BAD_REQUEST, &Problem::new(text, status));
     }
     let status = if refusal.code() == Code::DeadlineExceeded { StatusCode::GATEWAY_TIMEOUT } else { StatusCode::INTERNAL_SERVER_ERROR };
     (status, text.to_owned()).into_response()
@@ -85,22 +85,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_holds_what_http_allows() {
+    fn response_drops_invalid_headers_and_statuses() {
         let pair = |name: &str, value: &str| pb::Pair { name: name.into(), value: value.into() };
         let headers =
             vec![pair("X-A", "1"), pair("Content-Length", "99"), pair("Connection", "x"), pair("bad name", "1"), pair("B", "a\nb")];
         let reply = |status| pb::RouteReply { status, headers: headers.clone(), body: Bytes::from_static(b"hi") };
-        let told = answer(reply(201));
-        assert_eq!((told.status().as_u16(), &told.headers()["x-a"]), (201, &HeaderValue::from_static("1")));
-        assert!(!told.headers().contains_key("connection") && !told.headers().contains_key("b"));
-        assert_eq!([answer(reply(0)), answer(reply(101)), answer(reply(70_000))].map(|told| told.status().as_u16()), [502; 3]);
+        let response = to_response(reply(201));
+        assert_eq!((response.status().as_u16(), &response.headers()["x-a"]), (201, &HeaderValue::from_static("1")));
+        assert!(!response.headers().contains_key("connection") && !response.headers().contains_key("b"));
+        assert_eq!(
+            [to_response(reply(0)), to_response(reply(101)), to_response(reply(70_000))].map(|response| response.status().as_u16()),
+            [502; 3]
+        );
     }
 
     #[test]
-    fn refusals_are_those_of_the_original() {
-        let of = |refusal: Refusal| refuse(&refusal).status().as_u16();
-        assert_eq!(of(Refusal::not_found("plugin not found")), 400);
-        assert_eq!(of(Refusal::deadline_exceeded("late")), 504);
-        assert_eq!(of(Refusal::aborted("failed")), 500);
+    fn refusal_statuses_match_the_original() {
+        let status_for = |refusal: Refusal| error_response(&refusal).status().as_u16();
+        assert_eq!(status_for(Refusal::not_found("plugin not found")), 400);
+        assert_eq!(status_for(Refusal::deadline_exceeded("late")), 504);
+        assert_eq!(status_for(Refusal::aborted("failed")), 500);
     }
 }

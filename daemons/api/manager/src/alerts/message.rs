@@ -2,14 +2,14 @@
 
 use serde_json::{Value, json};
 use wk_business::config::Config;
-use wk_business::text::minute;
+use wk_business::text::format_minute;
 
-use super::board::{News, Trouble};
+use super::tracker::{Incident, PendingAlerts};
 use crate::limits::ALERT_TEXT_BYTES_MAX;
 use crate::pages::lang::Lang;
 
 /// Maximum length of a quoted text, such as an error text of the supervisor. Unit: characters.
-const QUOTED_MAX: usize = 300;
+const QUOTE_CHARS_MAX: usize = 300;
 
 /// The node that sends the message, and the language.
 #[derive(Debug, Clone)]
@@ -17,7 +17,7 @@ pub(super) struct Sender {
     pub(super) t: Lang,
     node: u16,
     /// Base URL of the pages. Empty: the manager is off.
-    base: String,
+    base_url: String,
 }
 
 /// One message.
@@ -31,13 +31,13 @@ pub(super) struct AlertMessage {
 
 impl Sender {
     pub(super) fn new(t: Lang, config: &Config) -> Self {
-        let addr = config.shown.manager_addr.trim_end_matches('/');
-        let base = match addr {
-            _ if !config.shown.manager_on => String::new(),
-            whole if whole.contains("://") => whole.to_owned(),
+        let addr = config.monitoring.manager_addr.trim_end_matches('/');
+        let base_url = match addr {
+            _ if !config.monitoring.manager_on => String::new(),
+            url if url.contains("://") => url.to_owned(),
             addr => format!("http://{addr}"),
         };
-        Self { t, node: config.node.0, base }
+        Self { t, node: config.node.0, base_url }
     }
 
     /// Returns the node that sends the message.
@@ -47,11 +47,11 @@ impl Sender {
 
     /// Returns the URL of a page.
     fn url(&self, href: &str) -> String {
-        if self.base.is_empty() { String::new() } else { format!("{}{href}", self.base) }
+        if self.base_url.is_empty() { String::new() } else { format!("{}{href}", self.base_url) }
     }
 
-    fn message(&self, what: &str, paragraphs: &[String], mut json: Value) -> AlertMessage {
-        let title = self.t.alert_title(self.node, what);
+    fn compose(&self, summary: &str, paragraphs: &[String], mut json: Value) -> AlertMessage {
+        let title = self.t.alert_title(self.node, summary);
         let mut text = title.clone();
         for (index, paragraph) in paragraphs.iter().enumerate() {
             if text.len() + paragraph.len() > ALERT_TEXT_BYTES_MAX {
@@ -66,65 +66,68 @@ impl Sender {
     }
 }
 
-/// Writes one message about all news. The title names the worst problem.
-pub(super) fn message(sender: &Sender, news: &News) -> AlertMessage {
-    let (t, News { began, ended }) = (sender.t, news);
-    let solved = |one: &Trouble| {
-        let lasted_ms = (one.seen_ms - one.began_ms()).unsigned_abs();
-        t.alert_solved(t.alert_lasted(t.solved(&one.found, sender.node), t.span(lasted_ms)))
+/// Writes one message about all pending alerts. The title names the worst problem.
+pub(super) fn build_alert(sender: &Sender, pending: &PendingAlerts) -> AlertMessage {
+    let (t, PendingAlerts { began, ended }) = (sender.t, pending);
+    let resolved_title = |incident: &Incident| {
+        let lasted_ms = (incident.seen_ms - incident.began_ms()).unsigned_abs();
+        t.alert_resolved(t.alert_lasted(t.resolved_text(&incident.problem, sender.node), t.duration(lasted_ms)))
     };
     let (worst, others) = match (began.as_slice(), ended.as_slice()) {
-        ([worst, others @ ..], _) => (worst.found.title.clone(), others.len()),
-        ([], [first, others @ ..]) => (solved(first), others.len()),
+        ([worst, others @ ..], _) => (worst.problem.title.clone(), others.len()),
+        ([], [first, others @ ..]) => (resolved_title(first), others.len()),
         ([], []) => (String::new(), 0),
     };
-    let what = if others == 0 { worst } else { t.alert_and_more(worst, others) };
+    let summary = if others == 0 { worst } else { t.alert_and_more(worst, others) };
     // With a single problem, the title of the message already names it.
-    let is_one = began.len() + ended.len() == 1;
-    let paragraph = |title: String, text: String| if is_one { text } else { format!("{title}\n{text}") };
-    let begins = began.iter().map(|one| {
-        let why: String = one.found.text.chars().take(QUOTED_MAX).collect();
-        let told = format!("{} {why}", t.alert_since(minute(one.began_ms())));
-        let text = format!("{}\n{}", told.trim_end(), sender.url(&one.found.href));
-        paragraph(one.found.title.clone(), text.trim_end().to_owned())
+    let is_single = began.len() + ended.len() == 1;
+    let paragraph = |title: String, text: String| if is_single { text } else { format!("{title}\n{text}") };
+    let began_paragraphs = began.iter().map(|incident| {
+        let reason: String = incident.problem.text.chars().take(QUOTE_CHARS_MAX).collect();
+        let details = format!("{} {reason}", t.alert_since(format_minute(incident.began_ms())));
+        let text = format!("{}\n{}", details.trim_end(), sender.url(&incident.problem.href));
+        paragraph(incident.problem.title.clone(), text.trim_end().to_owned())
     });
-    let ends = ended.iter().map(|one| paragraph(solved(one), t.alert_from_to(minute(one.began_ms()), minute(one.seen_ms))));
-    let paragraphs: Vec<String> = begins.chain(ends).collect();
-    let begun = |one: &Trouble| {
-        let (found, url) = (&one.found, sender.url(&one.found.href));
-        let node = if found.node == 0 { sender.node } else { found.node };
-        json!({ "key": found.key, "node": node, "title": found.title, "text": found.text, "since_ms": one.began_ms(), "url": url })
+    let ended_paragraphs = ended.iter().map(|incident| {
+        paragraph(resolved_title(incident), t.alert_from_to(format_minute(incident.began_ms()), format_minute(incident.seen_ms)))
+    });
+    let paragraphs: Vec<String> = began_paragraphs.chain(ended_paragraphs).collect();
+    let began_json = |incident: &Incident| {
+        let (problem, url) = (&incident.problem, sender.url(&incident.problem.href));
+        let node = if problem.node == 0 { sender.node } else { problem.node };
+        json!({ "key": problem.key, "node": node, "title": problem.title, "text": problem.text, "since_ms": incident.began_ms(), "url": url })
     };
-    let over = |one: &Trouble| {
-        let mut json = begun(one);
-        json["until_ms"] = one.seen_ms.into();
+    let ended_json = |incident: &Incident| {
+        let mut json = began_json(incident);
+        json["until_ms"] = incident.seen_ms.into();
         json
     };
-    let json = json!({ "began": began.iter().map(begun).collect::<Vec<_>>(), "ended": ended.iter().map(over).collect::<Vec<_>>() });
-    sender.message(&what, &paragraphs, json)
+    let json =
+        json!({ "began": began.iter().map(began_json).collect::<Vec<_>>(), "ended": ended.iter().map(ended_json).collect::<Vec<_>>() });
+    sender.compose(&summary, &paragraphs, json)
 }
 
 /// Writes a test message.
-pub(super) fn test(sender: &Sender, now_ms: i64) -> AlertMessage {
+pub(super) fn build_test_alert(sender: &Sender, now_ms: i64) -> AlertMessage {
     let json = json!({ "began": [], "ended": [], "test": true });
-    sender.message(sender.t.alert_test(), &[sender.t.alert_test_text(minute(now_ms))], json)
+    sender.compose(sender.t.alert_test(), &[sender.t.alert_test_text(format_minute(now_ms))], json)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::found::Problem;
+    use super::super::problems::Problem;
     use super::*;
 
-    const NOON: i64 = 1_797_854_400_000;
+    const NOON_MS: i64 = 1_797_854_400_000;
 
     fn sender(t: Lang) -> Sender {
         let mut config = Config { node: wk_types::NodeId(1001), ..Config::default() };
-        (config.shown.manager_on, config.shown.manager_addr) = (true, "https://im.example.com/".into());
+        (config.monitoring.manager_on, config.monitoring.manager_addr) = (true, "https://im.example.com/".into());
         Sender::new(t, &config)
     }
 
-    fn trouble(name: &str, text: &str) -> Trouble {
-        let found = Problem {
+    fn incident(name: &str, text: &str) -> Incident {
+        let problem = Problem {
             key: format!("process {name}"),
             node: 1001,
             title: format!("{name} does not run"),
@@ -132,56 +135,57 @@ mod tests {
             href: "/web/processes/a".into(),
             ..Problem::default()
         };
-        Trouble::of(found, NOON, NOON + 600_000)
+        Incident::new(problem, NOON_MS, NOON_MS + 600_000)
     }
 
     #[test]
-    fn one_thing_is_told_with_time_effect_and_page() {
-        let news = News { began: vec![trouble("api@0", "Your backend waits.")], ended: Vec::new() };
-        let told = message(&sender(Lang::English), &news);
+    fn single_alert_has_time_effect_and_link() {
+        let pending = PendingAlerts { began: vec![incident("api@0", "Your backend waits.")], ended: Vec::new() };
+        let alert = build_alert(&sender(Lang::English), &pending);
         assert_eq!(
-            told.text,
+            alert.text,
             "WuKongIM node 1001: api@0 does not run\nSince 2026-12-21 12:00 UTC. Your backend waits.\nhttps://im.example.com/web/processes/a"
         );
-        assert_eq!((told.json["node"].as_u64(), told.json["began"][0]["since_ms"].as_i64()), (Some(1001), Some(NOON)));
-        let news = News { began: Vec::new(), ended: news.began };
+        assert_eq!((alert.json["node"].as_u64(), alert.json["began"][0]["since_ms"].as_i64()), (Some(1001), Some(NOON_MS)));
+        let pending = PendingAlerts { began: Vec::new(), ended: pending.began };
         assert_eq!(
-            message(&sender(Lang::Chinese), &news).text,
+            build_alert(&sender(Lang::Chinese), &pending).text,
             "WuKongIM 节点 1001：已解决：api@0 已恢复正常，持续 10 分钟\n2026-12-21 12:00 至 2026-12-21 12:10 UTC。"
         );
     }
 
     #[test]
-    fn many_things_fit_into_a_chat() {
-        let began: Vec<Trouble> = (0..50).map(|n| trouble(&format!("worker@{n}"), &"why ".repeat(200))).collect();
-        let told = message(&sender(Lang::English), &News { began, ended: vec![trouble("api@0", "")] });
-        assert!(told.title.ends_with(": worker@0 does not run, and 49 more") && told.text.len() < 2_048, "{}", told.text);
-        assert!(told.text.ends_with(" more. https://im.example.com/web/") && told.json["began"].as_array().unwrap().len() == 50);
+    fn many_problems_fit_the_chat_size_limit() {
+        let began: Vec<Incident> = (0..50).map(|n| incident(&format!("worker@{n}"), &"why ".repeat(200))).collect();
+        let alert = build_alert(&sender(Lang::English), &PendingAlerts { began, ended: vec![incident("api@0", "")] });
+        assert!(alert.title.ends_with(": worker@0 does not run, and 49 more") && alert.text.len() < 2_048, "{}", alert.text);
+        assert!(alert.text.ends_with(" more. https://im.example.com/web/") && alert.json["began"].as_array().unwrap().len() == 50);
     }
 
     #[test]
-    fn what_is_over_is_no_new_alarm_on_a_lock_screen() {
-        let ended = |news: Vec<Trouble>| message(&sender(Lang::English), &News { began: Vec::new(), ended: news }).title;
-        let api = trouble("api@0", "");
-        assert_eq!(ended(vec![api.clone()]), "WuKongIM node 1001: Solved: api@0 works again, 10 min");
-        let away = Problem { key: "node".into(), node: 3, title: "Node 3 is away".into(), ..Problem::default() };
-        let away = Trouble::of(away, NOON, NOON + 300_000);
-        assert_eq!(ended(vec![away, api]), "WuKongIM node 1001: Solved: node 3 is back, 5 min, and 1 more");
+    fn resolved_title_does_not_repeat_the_alarm() {
+        let ended_title =
+            |incidents: Vec<Incident>| build_alert(&sender(Lang::English), &PendingAlerts { began: Vec::new(), ended: incidents }).title;
+        let api = incident("api@0", "");
+        assert_eq!(ended_title(vec![api.clone()]), "WuKongIM node 1001: Solved: api@0 works again, 10 min");
+        let node_down = Problem { key: "node".into(), node: 3, title: "Node 3 is away".into(), ..Problem::default() };
+        let node_down = Incident::new(node_down, NOON_MS, NOON_MS + 300_000);
+        assert_eq!(ended_title(vec![node_down, api]), "WuKongIM node 1001: Solved: node 3 is back, 5 min, and 1 more");
     }
 
     #[test]
-    fn events_wait_since_their_own_beginning() {
-        let mut waits = trouble("api@0", "");
-        waits.found.since_ms = NOON - 3_600_000;
-        let told = message(&sender(Lang::English), &News { began: vec![waits], ended: Vec::new() });
-        assert!(told.text.contains("Since 2026-12-21 11:00 UTC"), "{}", told.text);
-        assert_eq!(told.json["began"][0]["since_ms"].as_i64(), Some(NOON - 3_600_000));
+    fn backlog_alert_uses_the_problems_own_start() {
+        let mut backlog = incident("api@0", "");
+        backlog.problem.since_ms = NOON_MS - 3_600_000;
+        let alert = build_alert(&sender(Lang::English), &PendingAlerts { began: vec![backlog], ended: Vec::new() });
+        assert!(alert.text.contains("Since 2026-12-21 11:00 UTC"), "{}", alert.text);
+        assert_eq!(alert.json["began"][0]["since_ms"].as_i64(), Some(NOON_MS - 3_600_000));
     }
 
     #[test]
-    fn without_pages_there_are_no_addresses() {
+    fn alert_has_no_links_when_manager_is_off() {
         let sender = Sender::new(Lang::English, &Config::default());
-        assert!(!message(&sender, &News { began: vec![trouble("a", "")], ended: Vec::new() }).text.contains("http"));
-        assert!(test(&sender, NOON).text.contains("2026-12-21 12:00"));
+        assert!(!build_alert(&sender, &PendingAlerts { began: vec![incident("a", "")], ended: Vec::new() }).text.contains("http"));
+        assert!(build_test_alert(&sender, NOON_MS).text.contains("2026-12-21 12:00"));
     }
 }

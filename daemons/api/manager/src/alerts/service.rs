@@ -15,7 +15,7 @@ impl Alerts {
         AlertsServer::new(self)
     }
 
-    fn find(&self, name: &str) -> Result<&Receiver, Status> {
+    fn find_receiver(&self, name: &str) -> Result<&Receiver, Status> {
         let receivers = &self.0.receivers;
         let names = || receivers.iter().map(|receiver| receiver.settings.name.as_str()).collect::<Vec<_>>().join(", ");
         receivers.iter().find(|receiver| receiver.settings.name == name).ok_or_else(|| match receivers.as_slice() {
@@ -31,17 +31,17 @@ impl alerts_server::Alerts for Alerts {
         let receiver = |receiver: &Receiver| {
             let (settings, state) = (&receiver.settings, receiver.state.lock().clone());
             let name = settings.name.clone();
-            let kind = settings.takes().name().to_owned();
-            let told_ms = state.told_ms.unsigned_abs();
-            pb::AlertReceiver { name, kind, told_ms, error: state.error }
+            let kind = settings.effective_kind().name().to_owned();
+            let delivered_ms = state.delivered_ms.unsigned_abs();
+            pb::AlertReceiver { name, kind, told_ms: delivered_ms, error: state.error }
         };
         Ok(Response::new(pb::ListAlertsReply { receivers: self.0.receivers.iter().map(receiver).collect() }))
     }
 
     async fn test(&self, request: Request<pb::TestRequest>) -> Result<Response<pb::TestReply>, Status> {
-        let (receiver, began) = (self.find(&request.into_inner().name)?, Instant::now());
-        let sent = self.0.send(receiver, &message::test(&self.0.sender, unix_ms())).await;
-        let took_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        Ok(Response::new(pb::TestReply { taken: sent.is_ok(), error: sent.unwrap_or_else(|err| err), took_ms }))
+        let (receiver, started) = (self.find_receiver(&request.into_inner().name)?, Instant::now());
+        let result = self.0.send(receiver, &message::build_test_alert(&self.0.sender, unix_ms())).await;
+        let took_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        Ok(Response::new(pb::TestReply { taken: result.is_ok(), error: result.unwrap_or_else(|err| err), took_ms }))
     }
 }

@@ -3,16 +3,16 @@
 use wk_business::node::owners::Owners;
 use wk_types::NodeId;
 
-use super::found::{Problem, found, without_majority};
+use super::problems::{Problem, collect_problems, quorum_loss};
 use crate::pages::Pages;
 use crate::pages::lang::Lang;
 
 /// The part of the cluster that is checked.
 pub enum Source {
-    /// This is the serving node, and it checks all nodes. Nodes that only keep a copy report nothing, so that each problem is reported once.
+    /// This is the serving node, and it checks all nodes. Followers report nothing, so that each problem is reported once.
     Serving(Box<Pages>),
     /// This node has lost contact with the others, and checks only itself. No other node knows its state.
-    Lost(Owners, NodeId),
+    Isolated(Owners, NodeId),
 }
 
 impl std::fmt::Debug for Source {
@@ -22,30 +22,30 @@ impl std::fmt::Debug for Source {
 }
 
 /// Result of one check.
-pub(super) struct Look {
-    pub(super) found: Vec<Problem>,
+pub(super) struct CheckResult {
+    pub(super) problems: Vec<Problem>,
     /// The list is complete.
-    pub(super) whole: bool,
+    pub(super) is_complete: bool,
 }
 
 impl Source {
     /// Checks once. `None`: the node is stopping, so processes end on purpose.
-    pub(super) async fn look(&self, t: Lang) -> Option<Look> {
+    pub(super) async fn check(&self, t: Lang) -> Option<CheckResult> {
         match self {
             Self::Serving(pages) => {
-                let seen = pages.seen.watch(pages).await;
-                let (status, nodes) = (seen.status.as_deref(), seen.nodes.as_deref());
+                let state = pages.state_cache.refresh(pages).await;
+                let (status, nodes) = (state.status.as_deref(), state.nodes.as_deref());
                 if status.is_some_and(|status| status.overall == "stopping") {
                     return None;
                 }
-                let found = found(t, pages.config.node, status, nodes, &seen.sample);
+                let problems = collect_problems(t, pages.config.node, status, nodes, &state.sample);
                 // Until the cluster daemon has answered once, the problems of other nodes are unknown.
-                Some(Look { found, whole: status.is_some() && nodes.is_some() })
+                Some(CheckResult { problems, is_complete: status.is_some() && nodes.is_some() })
             }
-            Self::Lost(owners, us) => {
+            Self::Isolated(owners, local_node) => {
                 let reply = owners.nodes().await.ok();
-                let found = reply.iter().filter_map(|reply| without_majority(t, *us, reply)).collect();
-                Some(Look { found, whole: reply.is_some() })
+                let problems = reply.iter().filter_map(|reply| quorum_loss(t, *local_node, reply)).collect();
+                Some(CheckResult { problems, is_complete: reply.is_some() })
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Static files of the pages, embedded in the program. Their addresses change with their content, so browsers may cache them for ever.
+//! Static files of the pages, embedded in the program. Their URLs change with their content, so browsers may cache them for ever.
 
 use axum::extract::Path;
 use axum::http::{StatusCode, header};
@@ -9,23 +9,23 @@ use wk_business::text::fnv1a64;
 #[derive(Debug)]
 pub struct Asset {
     pub name: &'static str,
-    pub kind: &'static str,
+    pub content_type: &'static str,
     pub bytes: &'static [u8],
 }
 
 impl Asset {
-    pub fn answer(&self) -> Response {
-        let headers = [(header::CONTENT_TYPE, self.kind), (header::CACHE_CONTROL, "public, max-age=31536000, immutable")];
+    pub fn to_response(&self) -> Response {
+        let headers = [(header::CONTENT_TYPE, self.content_type), (header::CACHE_CONTROL, "public, max-age=31536000, immutable")];
         (headers, self.bytes).into_response()
     }
 }
 
 #[macro_export]
 macro_rules! asset {
-    ($name:literal, $kind:literal) => {
+    ($name:literal, $content_type:literal) => {
         $crate::pages::assets::Asset {
             name: $name,
-            kind: $kind,
+            content_type: $content_type,
             bytes: include_bytes!(concat!(env!("CARGO_MANIFEST_DIR"), "/assets/", $name)),
         }
     };
@@ -39,16 +39,16 @@ const ASSETS: &[Asset] = &[
     asset!("icon.svg", "image/svg+xml"),
 ];
 
-pub fn file(name: &str) -> Option<&'static Asset> {
+pub fn find_asset(name: &str) -> Option<&'static Asset> {
     ASSETS.iter().find(|asset| asset.name == name)
 }
 
-/// Returns the address of a file, for templates.
-pub fn address(name: &str) -> String {
-    let version = file(name).map_or(0, |asset| fnv1a64(asset.bytes));
+/// Returns the URL of a file, for templates.
+pub fn asset_url(name: &str) -> String {
+    let version = find_asset(name).map_or(0, |asset| fnv1a64(asset.bytes));
     format!("/web/assets/{name}?v={version:x}")
 }
 
 pub(super) async fn serve(Path(name): Path<String>) -> Response {
-    file(&name).map_or_else(|| StatusCode::NOT_FOUND.into_response(), Asset::answer)
+    find_asset(&name).map_or_else(|| StatusCode::NOT_FOUND.into_response(), Asset::to_response)
 }

@@ -1,20 +1,20 @@
 //! Channels: the list, and for each channel its members and messages (`docs/manager.md`).
 //!
-//! [`list`] searches channels, [`one`] shows a channel, [`orders`] changes it. [`name`] and [`lines`] format names and messages, without I/O.
+//! [`list`] searches channels, [`detail`] shows a channel, [`forms`] changes it. [`name`] and [`message_rows`] format names and messages, without I/O.
 
-mod lines;
+mod detail;
+mod forms;
 mod list;
+mod message_rows;
 mod name;
-mod one;
-mod orders;
 mod texts;
 
 use axum::Router;
 use axum::routing::{get, post};
 
 use super::Pages;
-use super::names::before;
-use super::visit::Visit;
+use super::context::PageContext;
+use super::names::cursor_before;
 
 /// Maximum number of rows in each list.
 const ROWS: u32 = 20;
@@ -22,71 +22,72 @@ const ROWS: u32 = 20;
 pub(super) fn routes() -> Router<Pages> {
     Router::new()
         .route("/web/channels", get(list::show))
-        .route("/web/channels/{kind}/{id}", get(one::show))
-        .route("/web/channels/make", post(orders::make))
-        .route("/web/channels/members", post(orders::members))
-        .route("/web/channels/send", post(orders::send))
-        .route("/web/channels/ban", post(orders::ban))
-        .route("/web/channels/delete", post(orders::delete))
-        .route("/web/channels/texts", post(orders::texts))
+        .route("/web/channels/{kind}/{id}", get(detail::show))
+        .route("/web/channels/make", post(forms::create))
+        .route("/web/channels/members", post(forms::change_members))
+        .route("/web/channels/send", post(forms::send))
+        .route("/web/channels/ban", post(forms::ban))
+        .route("/web/channels/delete", post(forms::delete))
+        .route("/web/channels/texts", post(forms::reveal_texts))
 }
 
-/// Address of the current page. Its links keep all parameters except those that they change.
-struct Asked {
+/// URL of the current page. Its links keep all parameters except those that they change.
+struct PageUrl {
     path: String,
-    pairs: Vec<(String, String)>,
+    params: Vec<(String, String)>,
 }
 
-impl Asked {
-    fn of(visit: &Visit) -> Self {
-        let (path, query) = visit.look.here.split_once('?').unwrap_or((&visit.look.here, ""));
-        Self { path: path.to_owned(), pairs: form_urlencoded::parse(query.as_bytes()).into_owned().collect() }
+impl PageUrl {
+    fn from_context(ctx: &PageContext) -> Self {
+        let (path, query) = ctx.request.url.split_once('?').unwrap_or((&ctx.request.url, ""));
+        Self { path: path.to_owned(), params: form_urlencoded::parse(query.as_bytes()).into_owned().collect() }
     }
 
     /// Returns a parameter of the query. Empty: it is missing.
     fn get(&self, name: &str) -> &str {
-        self.pairs.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value)
+        self.params.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value)
     }
 
-    /// Returns the address with this parameter changed, or removed if `value` is empty. Following the link closes any open dialog (`ask`).
-    fn with(&self, name: &str, value: &str) -> String {
-        let kept = self.pairs.iter().filter(|(key, value)| !value.is_empty() && key != name && key != "ask");
+    /// Returns the URL with this parameter changed, or removed if `value` is empty. Following the link closes any open dialog (`ask`).
+    fn with_param(&self, name: &str, value: &str) -> String {
+        let unchanged = self.params.iter().filter(|(key, value)| !value.is_empty() && key != name && key != "ask");
         let changed = (!value.is_empty()).then_some((name, value));
-        let pairs = kept.map(|(key, value)| (key.as_str(), value.as_str())).chain(changed);
-        let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish();
+        let params = unchanged.map(|(key, value)| (key.as_str(), value.as_str())).chain(changed);
+        let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(params).finish();
         if query.is_empty() { self.path.clone() } else { format!("{}?{query}", self.path) }
     }
 
-    /// Returns the address of the first page of another user list of this channel.
+    /// Returns the URL of the first page of another user list of this channel.
     fn with_list(&self, name: &str) -> String {
-        Self { path: self.path.clone(), pairs: self.pairs.iter().filter(|(key, _)| key != "after").cloned().collect() }.with("list", name)
+        Self { path: self.path.clone(), params: self.params.iter().filter(|(key, _)| key != "after").cloned().collect() }
+            .with_param("list", name)
     }
 
-    /// Returns the address with the list starting at the member in the search field. `None`: the field is empty.
-    fn at_member(&self) -> Option<String> {
+    /// Returns the URL with the list starting at the member in the search field. `None`: the field is empty.
+    fn jump_to_member(&self) -> Option<String> {
         let member = Some(self.get("member").trim()).filter(|member| !member.is_empty())?;
-        let pairs = self.pairs.iter().filter(|(key, _)| key != "member").cloned().collect();
-        Some(Self { path: self.path.clone(), pairs }.with("after", &before(member)))
+        let params = self.params.iter().filter(|(key, _)| key != "member").cloned().collect();
+        Some(Self { path: self.path.clone(), params }.with_param("after", &cursor_before(member)))
     }
 
     /// Returns the name of the open dialog, or an empty text if none is open.
-    fn question(&self) -> &str {
+    fn dialog(&self) -> &str {
         self.get("ask").split(' ').next().unwrap_or_default()
     }
 
     /// Returns the argument of the open dialog, such as a uid. If the dialog is reopened after invalid input, this is the operator's earlier choice.
-    fn about(&self) -> &str {
-        self.get("ask").split_once(' ').map_or("", |(_, about)| about)
+    fn dialog_arg(&self) -> &str {
+        self.get("ask").split_once(' ').map_or("", |(_, arg)| arg)
     }
 
-    /// Returns the address that opens the dialog `question` with the argument `about`.
-    fn ask(&self, question: &str, about: &str) -> String {
-        self.with("ask", &format!("{question} {about}"))
+    /// Returns the URL that opens the dialog `dialog` with the argument `arg`.
+    fn open_dialog(&self, dialog: &str, arg: &str) -> String {
+        self.with_param("ask", &format!("{dialog} {arg}"))
     }
 
-    /// Returns the address with the dialog closed.
-    fn back(&self) -> String {
-        self.with("ask", "")
+    /// Returns the URL with the dialog closed.
+    fn close_dialog(&self) -> String {
+        self.with_param("ask", "")
     }
 }
 
@@ -95,18 +96,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_keep_the_rest_of_the_address() {
+    fn links_preserve_other_query_parameters() {
         let pair = |key: &str, value: &str| (key.to_owned(), value.to_owned());
-        let asked = Asked { path: "/web/channels".into(), pairs: vec![pair("q", "a&b"), pair("type", ""), pair("ask", "new")] };
-        assert_eq!((asked.get("q"), asked.get("none")), ("a&b", ""));
-        assert_eq!(asked.with("after", "é"), "/web/channels?q=a%26b&after=%C3%A9");
-        assert_eq!(asked.with("ask", "ban"), "/web/channels?q=a%26b&ask=ban");
-        let about = asked.ask("remove", "a b");
-        assert_eq!(about, "/web/channels?q=a%26b&ask=remove+a+b");
-        let open = Asked { path: String::new(), pairs: vec![pair("ask", "remove a b")] };
-        assert_eq!((open.question(), open.about(), asked.question(), asked.about()), ("remove", "a b", "new", ""));
-        let member = Asked { path: "/c".into(), pairs: vec![pair("list", "denied"), pair("member", " b ")] };
-        assert_eq!((member.at_member().as_deref(), asked.at_member()), (Some("/c?list=denied&after=a%F4%8F%BF%BF"), None));
-        assert_eq!((asked.with("q", ""), asked.back()), ("/web/channels".into(), "/web/channels?q=a%26b".into()));
+        let url = PageUrl { path: "/web/channels".into(), params: vec![pair("q", "a&b"), pair("type", ""), pair("ask", "new")] };
+        assert_eq!((url.get("q"), url.get("none")), ("a&b", ""));
+        assert_eq!(url.with_param("after", "é"), "/web/channels?q=a%26b&after=%C3%A9");
+        assert_eq!(url.with_param("ask", "ban"), "/web/channels?q=a%26b&ask=ban");
+        let dialog_url = url.open_dialog("remove", "a b");
+        assert_eq!(dialog_url, "/web/channels?q=a%26b&ask=remove+a+b");
+        let with_dialog = PageUrl { path: String::new(), params: vec![pair("ask", "remove a b")] };
+        assert_eq!((with_dialog.dialog(), with_dialog.dialog_arg(), url.dialog(), url.dialog_arg()), ("remove", "a b", "new", ""));
+        let member = PageUrl { path: "/c".into(), params: vec![pair("list", "denied"), pair("member", " b ")] };
+        assert_eq!((member.jump_to_member().as_deref(), url.jump_to_member()), (Some("/c?list=denied&after=a%F4%8F%BF%BF"), None));
+        assert_eq!((url.with_param("q", ""), url.close_dialog()), ("/web/channels".into(), "/web/channels?q=a%26b".into()));
     }
 }

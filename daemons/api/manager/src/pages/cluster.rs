@@ -1,6 +1,6 @@
-//! `/web/cluster`: whether all copies are complete, and which node leads. The page is read-only; nodes are changed with `wkctl nodes`.
+//! `/web/cluster`: whether all replicas are complete, and which node leads. The page is read-only; nodes are changed with `wkctl nodes`.
 
-mod standing;
+mod replication;
 
 use std::collections::BTreeMap;
 
@@ -17,53 +17,53 @@ use wk_proto::gateway::v1::ConnectionsRequest;
 use wk_types::Daemon;
 
 use super::Pages;
+use super::context::PageContext;
 use super::lang::{Lang, texts};
-use super::nodes::{self, Ill};
-use super::visit::Visit;
-use standing::{Health, Kind, Log, Standing};
+use super::node_problems::{self, NodeProblem};
+use replication::{Health, Log, LogKind, Replication};
 
 texts! {
-    cluster_of_one = "One node: there is no second copy", "单节点：没有第二份副本";
-    cluster_of_one_lead = "A crash or a power cut loses nothing that was acknowledged. If the disk fails, everything that is not in a backup is lost.",
+    cluster_single_node = "One node: there is no second copy", "单节点：没有第二份副本";
+    cluster_single_node_lead = "A crash or a power cut loses nothing that was acknowledged. If the disk fails, everything that is not in a backup is lost.",
         "崩溃或断电不会丢失已确认的数据；磁盘损坏则会丢失未备份的一切。";
-    cluster_whole(nodes) = "All copies are whole on {nodes} nodes", "{nodes} 个节点上的副本全部完整";
+    cluster_in_sync(nodes) = "All copies are whole on {nodes} nodes", "{nodes} 个节点上的副本全部完整";
     cluster_behind(nodes) = "A copy is behind on node {nodes}", "节点 {nodes} 上的副本落后";
     cluster_behind_lead = "Messages go on, and the copy catches up by itself. If it does not, look at the disk and the network of that node.",
         "消息照常收发，副本会自行追上。若长时间未追上，请检查该节点的磁盘和网络。";
-    cluster_headless(logs, all) = "{logs} of {all} logs have no leader: writes to them wait", "{all} 个日志中有 {logs} 个没有领导者：相关写入正在等待";
-    cluster_headless_lead = "Nodes choose a new leader within seconds. If they do not, start those that are away.",
+    cluster_leaderless(logs, total) = "{logs} of {total} logs have no leader: writes to them wait", "{total} 个日志中有 {logs} 个没有领导者：相关写入正在等待";
+    cluster_leaderless_lead = "Nodes choose a new leader within seconds. If they do not, start those that are away.",
         "节点会在数秒内选出新的领导者。若未选出，请启动已离开的节点。";
-    cluster_silent = "The state of the cluster is not known now", "暂时无法得知集群状态";
-    cluster_silent_lead = "Its daemon does not answer. Messages wait, and go on when it is back.", "集群进程没有应答。消息会等待，恢复后继续。";
-    cluster_look = "Why is it away?", "查看原因";
+    cluster_unavailable = "The state of the cluster is not known now", "暂时无法得知集群状态";
+    cluster_unavailable_lead = "Its daemon does not answer. Messages wait, and go on when it is back.", "集群进程没有应答。消息会等待，恢复后继续。";
+    cluster_see_why = "Why is it away?", "查看原因";
     cluster_backup = "Backup", "备份";
-    cluster_backup_how = "This writes everything into one file while clients go on. wkctl restore FILE brings it back, into an empty folder.",
+    cluster_backup_help = "This writes everything into one file while clients go on. wkctl restore FILE brings it back, into an empty folder.",
         "以下命令将全部数据写入一个文件，客户端不受影响。用 wkctl restore FILE 可恢复到空文件夹。";
     no_backup = "There is no backup yet", "尚无备份";
-    last_backup_was(time) = "The last backup was made {time} ago", "上次备份于 {time}前";
-    cluster_more_copies = "With two more nodes any one of the three may fail, and nothing is lost. How: docs/cluster.md, \"From one node to three\".",
+    last_backup_age(time) = "The last backup was made {time} ago", "上次备份于 {time}前";
+    cluster_add_nodes_help = "With two more nodes any one of the three may fail, and nothing is lost. How: docs/cluster.md, \"From one node to three\".",
         "再增加两个节点后，三个节点中任何一个故障都不会丢失数据。方法见 docs/cluster.md。";
     cluster_nodes = "Nodes", "节点";
     cluster_this_node = "you are here", "当前所在";
-    cluster_serves = "serves", "提供服务";
-    cluster_node_here = "there", "在线";
+    cluster_serving = "serves", "提供服务";
+    cluster_node_online = "there", "在线";
     cluster_node_behind(entries) = "{entries} entries behind", "落后 {entries} 条";
     cluster_details = "Details", "详细信息";
     cluster_clients = "clients", "客户端";
     cluster_logs_column = "Logs", "日志";
     cluster_leader = "Leader", "领导者";
-    cluster_copies = "Copies", "副本";
+    cluster_replicas = "Copies", "副本";
     cluster_entries = "Entries", "条目";
     cluster_state = "State", "状态";
     cluster_content = "Content", "内容";
-    cluster_nobody = "nobody", "无";
-    copy_whole = "whole", "完整";
-    copy_behind = "behind", "落后";
-    cluster_partly_away = "one is away", "有副本离开";
-    copy_leaderless = "waits for a leader", "等待领导者";
-    cluster_of_cluster = "Settings of the cluster", "集群设置";
-    cluster_of_people = "Users, channels, conversations", "用户、频道、会话";
-    cluster_of_messages = "Messages", "消息";
+    cluster_no_leader = "nobody", "无";
+    replica_in_sync = "whole", "完整";
+    replica_behind = "behind", "落后";
+    replica_unreachable = "one is away", "有副本离开";
+    replica_leaderless = "waits for a leader", "等待领导者";
+    log_kind_cluster = "Settings of the cluster", "集群设置";
+    log_kind_users = "Users, channels, conversations", "用户、频道、会话";
+    log_kind_messages = "Messages", "消息";
 }
 
 pub(super) fn routes() -> Router<Pages> {
@@ -74,10 +74,10 @@ pub(super) fn routes() -> Router<Pages> {
 #[derive(Debug, PartialEq, Eq)]
 struct LogsRow {
     /// Number of logs.
-    number: String,
+    count: String,
     content: &'static str,
     leader: String,
-    copies: usize,
+    replicas: usize,
     entries: String,
     state: (&'static str, String),
 }
@@ -85,149 +85,151 @@ struct LogsRow {
 #[derive(Template)]
 #[template(path = "cluster.html", blocks = ["state", "copied"])]
 struct ClusterPage<'a> {
-    v: &'a Visit,
+    ctx: &'a PageContext,
     title: String,
     lead: String,
     class: &'static str,
     /// `None`: the cluster daemon does not answer.
-    standing: Option<Standing>,
+    replication: Option<Replication>,
     /// Problems of all nodes.
-    ills: Vec<Ill>,
+    problems: Vec<NodeProblem>,
     /// The serving node.
-    home: u32,
+    serving_node: u32,
     /// Age of the last backup, in words.
     backup: String,
-    lines: Vec<LogsRow>,
+    rows: Vec<LogsRow>,
     /// Number of clients at each node.
     clients: BTreeMap<u32, u64>,
 }
 
 impl ClusterPage<'_> {
     /// Returns the number of clients at a node, or a dash if it is unknown.
-    fn clients_of(&self, node: &u32) -> String {
-        self.clients.get(node).map_or_else(|| "–".to_owned(), |count| self.v.t.count(*count))
+    fn clients_on(&self, node: &u32) -> String {
+        self.clients.get(node).map_or_else(|| "–".to_owned(), |count| self.ctx.t.count(*count))
     }
 
     /// Returns the problems of a node.
-    fn ills_of(&self, node: &u32) -> Vec<&Ill> {
-        self.ills.iter().filter(|ill| ill.node == *node).collect()
+    fn problems_on(&self, node: &u32) -> Vec<&NodeProblem> {
+        self.problems.iter().filter(|problem| problem.node == *node).collect()
     }
 }
 
-async fn show(State(pages): State<Pages>, visit: Visit) -> Response {
-    let (t, monitor) = (visit.t, &pages.monitor);
+async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
+    let (t, monitor) = (ctx.t, &pages.monitor);
     let (groups, nodes, clients) =
-        tokio::join!(timeout(PAGE_DEADLINE, monitor.groups()), timeout(PAGE_DEADLINE, monitor.nodes()), clients(&pages));
+        tokio::join!(timeout(PAGE_DEADLINE, monitor.raft_groups()), timeout(PAGE_DEADLINE, monitor.nodes()), count_clients(&pages));
     let nodes = nodes.ok().and_then(Result::ok).unwrap_or_default();
     let reply = groups.ok().and_then(Result::ok);
-    let standing = reply.as_ref().map(Standing::of);
-    let (title, lead, class) = heading(t, standing.as_ref(), &nodes);
+    let replication = reply.as_ref().map(Replication::from_status);
+    let (title, lead, class) = heading(t, replication.as_ref(), &nodes);
     let page = ClusterPage {
-        v: &visit,
+        ctx: &ctx,
         title,
         lead,
         class,
-        ills: nodes::ills(t, &nodes),
-        home: nodes.home,
-        backup: reply.as_ref().map(|reply| last_backup(t, reply.backup_ms, unix_ms())).unwrap_or_default(),
-        lines: sums(t, standing.as_ref().map_or(&[][..], |standing| &standing.logs)),
-        standing,
+        problems: node_problems::list_problems(t, &nodes),
+        serving_node: nodes.home,
+        backup: reply.as_ref().map(|reply| describe_last_backup(t, reply.backup_ms, unix_ms())).unwrap_or_default(),
+        rows: rows_by_kind(t, replication.as_ref().map_or(&[][..], |replication| &replication.logs)),
+        replication,
         clients,
     };
-    visit.show(&page, &[("state", &|| page.as_state().render()), ("copied", &|| page.as_copied().render())])
+    ctx.render(&page, &[("state", &|| page.as_state().render()), ("copied", &|| page.as_copied().render())])
 }
 
 /// Counts the clients of each node whose gateways answer.
-async fn clients(pages: &Pages) -> BTreeMap<u32, u64> {
-    let asked = timeout(PAGE_DEADLINE, pages.monitor.connections(ConnectionsRequest::default())).await;
-    let (table, mut clients) = (pages.table.get(), BTreeMap::new());
-    for reply in asked.ok().and_then(Result::ok).unwrap_or_default() {
+async fn count_clients(pages: &Pages) -> BTreeMap<u32, u64> {
+    let replies = timeout(PAGE_DEADLINE, pages.monitor.connections(ConnectionsRequest::default())).await;
+    let (node_table, mut clients) = (pages.node_table.get(), BTreeMap::new());
+    for reply in replies.ok().and_then(Result::ok).unwrap_or_default() {
         let incarnation = reply.traffic.map(|traffic| traffic.incarnation);
-        if let Some((place, _)) = table.everywhere(Daemon::Gateway).find(|(_, row)| Some(row.incarnation) == incarnation) {
-            let node = if place.is_here() { pages.config.node } else { place.node() };
+        if let Some((address, _)) = node_table.rows_on_all_nodes(Daemon::Gateway).find(|(_, row)| Some(row.incarnation) == incarnation) {
+            let node = if address.is_local() { pages.config.node } else { address.node() };
             *clients.entry(node.0.into()).or_default() += u64::from(reply.total);
         }
     }
     clients
 }
 
-/// Describes the age of the last backup. `made_ms`: its time; 0: there is none. Unit: ms since 1970.
-pub(super) fn last_backup(t: Lang, made_ms: u64, now_ms: i64) -> String {
-    let age_ms = u64::try_from(now_ms).unwrap_or(0).saturating_sub(made_ms);
-    if made_ms == 0 { t.no_backup().into() } else { t.last_backup_was(t.span(age_ms)) }
+/// Describes the age of the last backup. `backup_ms`: its time; 0: there is none. Unit: ms since 1970.
+pub(super) fn describe_last_backup(t: Lang, backup_ms: u64, now_ms: i64) -> String {
+    let age_ms = u64::try_from(now_ms).unwrap_or(0).saturating_sub(backup_ms);
+    if backup_ms == 0 { t.no_backup().into() } else { t.last_backup_age(t.duration(age_ms)) }
 }
 
 /// Returns the heading, the explanation or advice below it, and the CSS class for both. A problem of a node has the same text as on other pages.
-fn heading(t: Lang, standing: Option<&Standing>, nodes: &pb::NodesReply) -> (String, String, &'static str) {
-    let Some(standing) = standing else { return (t.cluster_silent().into(), t.cluster_silent_lead().into(), class(Health::Headless)) };
-    let ill = nodes::ills(t, nodes).into_iter().next();
-    let (title, lead) = match (standing.health, ill) {
-        (Health::Headless, _) => {
-            (t.cluster_headless(standing.in_state(Health::Headless), standing.logs.len()), t.cluster_headless_lead().into())
+fn heading(t: Lang, replication: Option<&Replication>, nodes: &pb::NodesReply) -> (String, String, &'static str) {
+    let Some(replication) = replication else {
+        return (t.cluster_unavailable().into(), t.cluster_unavailable_lead().into(), css_class(Health::Leaderless));
+    };
+    let problem = node_problems::list_problems(t, nodes).into_iter().next();
+    let (title, lead) = match (replication.health, problem) {
+        (Health::Leaderless, _) => {
+            (t.cluster_leaderless(replication.count_logs(Health::Leaderless), replication.logs.len()), t.cluster_leaderless_lead().into())
         }
-        (_, Some(ill)) => return (ill.title, ill.text, if nodes.nothing_stored.is_empty() { "warn" } else { "bad" }),
-        _ if standing.is_alone() => (t.cluster_of_one().into(), t.cluster_of_one_lead().into()),
+        (_, Some(problem)) => return (problem.title, problem.text, if nodes.nothing_stored.is_empty() { "warn" } else { "bad" }),
+        _ if replication.is_single_node() => (t.cluster_single_node().into(), t.cluster_single_node_lead().into()),
         (Health::Behind, None) => {
-            let most = standing.nodes.iter().map(|node| node.lacks).max().unwrap_or(0);
-            let ids = standing.nodes.iter().filter(|node| node.lacks == most).map(|node| node.id.to_string());
+            let max_lag = replication.nodes.iter().map(|node| node.lag).max().unwrap_or(0);
+            let ids = replication.nodes.iter().filter(|node| node.lag == max_lag).map(|node| node.id.to_string());
             (t.cluster_behind(ids.collect::<Vec<_>>().join(", ")), t.cluster_behind_lead().into())
         }
-        _ => return (t.cluster_whole(standing.nodes.len()), nodes::spare(t, nodes), class(Health::Whole)),
+        _ => return (t.cluster_in_sync(replication.nodes.len()), node_problems::describe_tolerance(t, nodes), css_class(Health::InSync)),
     };
-    (title, lead, class(standing.health))
+    (title, lead, css_class(replication.health))
 }
 
 /// Returns the class of a state in the style sheet.
-fn class(health: Health) -> &'static str {
+fn css_class(health: Health) -> &'static str {
     match health {
-        Health::Whole => "",
-        Health::Behind | Health::Away => "warn",
-        Health::Headless => "bad",
+        Health::InSync => "",
+        Health::Behind | Health::Unreachable => "warn",
+        Health::Leaderless => "bad",
     }
 }
 
-fn state(t: Lang, health: Health, lacks: u64) -> (&'static str, String) {
+fn describe_health(t: Lang, health: Health, lag: u64) -> (&'static str, String) {
     let text = match health {
-        Health::Whole => t.copy_whole().into(),
-        Health::Behind if lacks > 0 => t.cluster_node_behind(t.count(lacks)),
-        Health::Behind => t.copy_behind().into(),
-        Health::Away => t.cluster_partly_away().into(),
-        Health::Headless => t.copy_leaderless().into(),
+        Health::InSync => t.replica_in_sync().into(),
+        Health::Behind if lag > 0 => t.cluster_node_behind(t.count(lag)),
+        Health::Behind => t.replica_behind().into(),
+        Health::Unreachable => t.replica_unreachable().into(),
+        Health::Leaderless => t.replica_leaderless().into(),
     };
-    (class(health), text)
+    (css_class(health), text)
 }
 
-fn content(t: Lang, kind: Kind) -> &'static str {
-    match kind {
-        Kind::Cluster => t.cluster_of_cluster(),
-        Kind::People => t.cluster_of_people(),
-        Kind::Messages => t.cluster_of_messages(),
+fn content_label(t: Lang, log_kind: LogKind) -> &'static str {
+    match log_kind {
+        LogKind::Cluster => t.log_kind_cluster(),
+        LogKind::Users => t.log_kind_users(),
+        LogKind::Messages => t.log_kind_messages(),
     }
 }
 
-fn leader(t: Lang, leader: u64) -> String {
-    if leader == 0 { t.cluster_nobody().into() } else { t.node(leader) }
+fn leader_label(t: Lang, leader: u64) -> String {
+    if leader == 0 { t.cluster_no_leader().into() } else { t.node(leader) }
 }
 
 /// Creates a row for each kind of log.
-fn sums(t: Lang, logs: &[Log]) -> Vec<LogsRow> {
-    let kinds = [Kind::Cluster, Kind::People, Kind::Messages];
-    let sum = |kind| {
-        let of: Vec<_> = logs.iter().filter(|log| log.kind == kind).collect();
-        let worst = of.iter().max_by_key(|log| (log.health, log.lacks))?;
-        let mut leaders: Vec<_> = of.iter().map(|log| log.leader).collect();
+fn rows_by_kind(t: Lang, logs: &[Log]) -> Vec<LogsRow> {
+    let kinds = [LogKind::Cluster, LogKind::Users, LogKind::Messages];
+    let summarize = |kind| {
+        let group: Vec<_> = logs.iter().filter(|log| log.kind == kind).collect();
+        let worst = group.iter().max_by_key(|log| (log.health, log.lag))?;
+        let mut leaders: Vec<_> = group.iter().map(|log| log.leader).collect();
         leaders.sort_unstable();
         leaders.dedup();
         Some(LogsRow {
-            number: t.count(of.len() as u64),
-            content: content(t, kind),
-            leader: leaders.into_iter().map(|node| leader(t, node)).collect::<Vec<_>>().join(", "),
-            copies: of.iter().map(|log| log.nodes.len()).min().unwrap_or(0),
-            entries: t.count(of.iter().map(|log| log.entries).sum()),
-            state: state(t, worst.health, worst.lacks),
+            count: t.count(group.len() as u64),
+            content: content_label(t, kind),
+            leader: leaders.into_iter().map(|node| leader_label(t, node)).collect::<Vec<_>>().join(", "),
+            replicas: group.iter().map(|log| log.nodes.len()).min().unwrap_or(0),
+            entries: t.count(group.iter().map(|log| log.entries).sum()),
+            state: describe_health(t, worst.health, worst.lag),
         })
     };
-    kinds.into_iter().filter_map(sum).collect()
+    kinds.into_iter().filter_map(summarize).collect()
 }
 
 #[cfg(test)]
@@ -237,22 +239,22 @@ mod tests {
     const EN: Lang = Lang::English;
 
     #[test]
-    fn the_heading_says_who_is_hurt() {
-        let away = pb::Trouble { node: 3, kind: pb::TroubleKind::Away.into(), text: "is away".into() };
-        let lost = pb::NodesReply { node: 1, home: 1, troubles: vec![away], ..Default::default() };
-        let well = pb::NodesReply { node: 1, home: 1, may_fail: 1, ..Default::default() };
-        let heading = |has, nodes| heading(EN, Some(&Standing::of(&standing::tests::three(has, 10))), nodes);
-        let (title, lead, class) = heading(5_000, &well);
+    fn heading_names_the_worst_problem() {
+        let node_down = pb::Trouble { node: 3, kind: pb::TroubleKind::Away.into(), text: "is away".into() };
+        let degraded = pb::NodesReply { node: 1, home: 1, troubles: vec![node_down], ..Default::default() };
+        let healthy = pb::NodesReply { node: 1, home: 1, may_fail: 1, ..Default::default() };
+        let heading = |entries, nodes| heading(EN, Some(&Replication::from_status(&replication::tests::three_nodes(entries, 10))), nodes);
+        let (title, lead, class) = heading(5_000, &healthy);
         assert_eq!((&*title, &*lead, class), ("All copies are whole on 3 nodes", "Messages go on, and one node may fail.", ""));
-        assert_eq!(heading(10, &well).0, "A copy is behind on node 3");
-        assert_eq!((&*heading(10, &lost).0, heading(10, &lost).2), ("Node 3 is away", "warn"));
+        assert_eq!(heading(10, &healthy).0, "A copy is behind on node 3");
+        assert_eq!((&*heading(10, &degraded).0, heading(10, &degraded).2), ("Node 3 is away", "warn"));
     }
 
     #[test]
-    fn logs_are_summed() {
-        let standing = Standing::of(&standing::tests::three(10, 10));
-        let lines = sums(EN, &standing.logs);
-        assert_eq!(lines.iter().map(|line| &*line.number).collect::<Vec<_>>(), ["1", "1", "1"]);
-        assert_eq!((lines[2].copies, &*lines[2].state.1), (3, "4,990 entries behind"));
+    fn logs_are_summarized_by_kind() {
+        let replication = Replication::from_status(&replication::tests::three_nodes(10, 10));
+        let rows = rows_by_kind(EN, &replication.logs);
+        assert_eq!(rows.iter().map(|row| &*row.count).collect::<Vec<_>>(), ["1", "1", "1"]);
+        assert_eq!((rows[2].replicas, &*rows[2].state.1), (3, "4,990 entries behind"));
     }
 }

@@ -1,17 +1,17 @@
 //! Converts commands to the supervisor into [`Action`]s, which can be shown in each language. Does no I/O.
 //!
-//! The supervisor records the commands (*orders*) that it receives as events with English texts (`supervisor/src/engine/command.rs`).
+//! The supervisor records the commands that it receives as events with English texts (`supervisor/src/engine/command.rs`).
 
-use wk_business::actions::{Action, With};
+use wk_business::actions::{Action, Details};
 use wk_proto::supervisor::v1::Event;
 
 use super::lang::{Lang, texts};
 
 texts! {
-    commands_and = "; ", "；";
+    list_separator = "; ", "；";
 }
 
-/// Author of an order.
+/// Author of a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Author {
     /// An operator, who used the manager.
@@ -22,8 +22,8 @@ pub(super) enum Author {
 
 impl Author {
     /// Reads an actor such as `uid 0 pid 27 wkctl`, or `ann, uid 0 pid 31 wk-api`. The pid is left out, because that process has ended. Returns
-    /// `None` if the node itself gave the order.
-    pub(super) fn of(actor: &str) -> Option<Self> {
+    /// `None` if the node itself gave the command.
+    pub(super) fn parse(actor: &str) -> Option<Self> {
         let (user, program) = actor.rsplit_once(" pid ")?;
         Some(match user.rsplit_once(", uid ") {
             Some((operator, _)) => Self::Operator(operator.to_owned()),
@@ -33,7 +33,7 @@ impl Author {
 }
 
 /// Returns the action of an event, and its result.
-pub(super) fn action(t: Lang, event: &Event) -> (Action, String) {
+pub(super) fn action_from_event(t: Lang, event: &Event) -> (Action, String) {
     let text = &*event.text;
     // The text has the number of the operation, its kind (which is also the cause), and the processes.
     let result = text.split_once(": ").map_or("", |(_, result)| result);
@@ -44,17 +44,17 @@ pub(super) fn action(t: Lang, event: &Event) -> (Action, String) {
         ("operation", "stop") => (Action::Stop { process }, String::new()),
         ("operation", "restart") => (Action::Restart { process }, String::new()),
         ("operation", "roll") => (Action::Roll { process }, String::new()),
-        ("operation", "scale") => (Action::Scale { with: With(names) }, String::new()),
-        ("command", "reload") => (Action::ReadConfiguration {}, said(t, text)),
+        ("operation", "scale") => (Action::Scale { with: Details(names) }, String::new()),
+        ("command", "reload") => (Action::ReadConfiguration {}, translate_parts(t, text)),
         ("command", "supervisor") => (Action::ReplaceSupervisor {}, String::new()),
-        ("command", _) if text.starts_with("operation ") => (Action::CancelOrder {}, said(t, result)),
-        ("command", _) => mark(t, event).unwrap_or_else(|| plain(t, text)),
-        _ => plain(t, text),
+        ("command", _) if text.starts_with("operation ") => (Action::CancelOrder {}, translate_parts(t, result)),
+        ("command", _) => process_action(t, event).unwrap_or_else(|| plain_action(t, text)),
+        _ => plain_action(t, text),
     }
 }
 
-/// Reads an order about single processes.
-fn mark(t: Lang, event: &Event) -> Option<(Action, String)> {
+/// Reads a command about single processes.
+fn process_action(t: Lang, event: &Event) -> Option<(Action, String)> {
     let process = (&*event.instance).into();
     let action = match &*event.text {
         "held" => Action::Hold { process },
@@ -67,36 +67,36 @@ fn mark(t: Lang, event: &Event) -> Option<(Action, String)> {
                 let (level, rest) = text.strip_prefix("log level ")?.split_once(" for ")?;
                 let names = rest.split_once(": ")?.1;
                 let (names, failed) = names.split_once("; ").unwrap_or((names, ""));
-                return Some((Action::SetLogLevel { level: level.into(), process: names.into() }, said(t, failed)));
+                return Some((Action::SetLogLevel { level: level.into(), process: names.into() }, translate_parts(t, failed)));
             }
         },
     };
     Some((action, String::new()))
 }
 
-fn plain(t: Lang, text: &str) -> (Action, String) {
-    (Action::Plain { text: t.quoted(text).into() }, String::new())
+fn plain_action(t: Lang, text: &str) -> (Action, String) {
+    (Action::Plain { text: t.translate(text).into() }, String::new())
 }
 
 /// Translates a text whose parts are separated by `; `.
-fn said(t: Lang, text: &str) -> String {
-    text.split("; ").map(|part| t.quoted(part)).collect::<Vec<_>>().join(t.commands_and())
+fn translate_parts(t: Lang, text: &str) -> String {
+    text.split("; ").map(|part| t.translate(part)).collect::<Vec<_>>().join(t.list_separator())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pages::sentences::told;
+    use crate::pages::action_text::describe_action;
 
     #[test]
-    fn an_author_is_an_operator_or_a_program() {
-        assert_eq!(Author::of("uid 0 pid 27 wkctl"), Some(Author::Program("uid 0, wkctl".into())));
-        assert_eq!(Author::of("ann, uid 0 pid 31 wk-api"), Some(Author::Operator("ann".into())));
-        assert_eq!((Author::of(""), Author::of("ann")), (None, None));
+    fn parses_operator_and_program_authors() {
+        assert_eq!(Author::parse("uid 0 pid 27 wkctl"), Some(Author::Program("uid 0, wkctl".into())));
+        assert_eq!(Author::parse("ann, uid 0 pid 31 wk-api"), Some(Author::Operator("ann".into())));
+        assert_eq!((Author::parse(""), Author::parse("ann")), (None, None));
     }
 
     #[test]
-    fn every_order_has_a_sentence_in_both_languages() {
+    fn every_command_is_described_in_both_languages() {
         for (kind, cause, text, english, chinese) in [
             ("operation", "restart", "operation 4: restart api, gateway", "restarted api, gateway", "重启 api、gateway"),
             ("operation", "stop", "operation 4: stop everything", "stopped everything", "停止 全部进程"),
@@ -124,29 +124,36 @@ mod tests {
             ("command", "supervisor", "exchange of the supervisor's binary", "replaced the supervisor", "更换 supervisor"),
         ] {
             let event = Event { kind: kind.into(), cause: cause.into(), text: text.into(), instance: "api@0".into(), ..Event::default() };
-            let (action, result) = action(Lang::Chinese, &event);
-            assert_eq!((told(&action, Lang::English), told(&action, Lang::Chinese)), (english.to_owned(), chinese.to_owned()), "{text}");
+            let (action, result) = action_from_event(Lang::Chinese, &event);
+            assert_eq!(
+                (describe_action(&action, Lang::English), describe_action(&action, Lang::Chinese)),
+                (english.to_owned(), chinese.to_owned()),
+                "{text}"
+            );
             assert_eq!(result, "", "{text}");
         }
     }
 
     #[test]
-    fn a_result_is_said_in_the_readers_language() {
-        let result = |cause: &str, text: &str| {
+    fn command_result_is_translated() {
+        let translated = |cause: &str, text: &str| {
             let event = Event { kind: "command".into(), cause: cause.into(), text: text.into(), ..Event::default() };
-            let (action, result) = action(Lang::Chinese, &event);
-            (told(&action, Lang::Chinese), result)
+            let (action, translated) = action_from_event(Lang::Chinese, &event);
+            (describe_action(&action, Lang::Chinese), translated)
         };
-        let row = |action: &str, result: &str| (action.to_owned(), result.to_owned());
+        let row = |action: &str, translated: &str| (action.to_owned(), translated.to_owned());
         assert_eq!(
-            result("reload", "3 keys hold at once; pending restart: gateway"),
+            translated("reload", "3 keys hold at once; pending restart: gateway"),
             row("重新读取配置", "3 项配置已生效；等待重启：gateway")
         );
-        assert_eq!(result("command", "operation 5 cancelled: it had not begun"), row("中止正在执行的操作", "尚未开始"));
+        assert_eq!(translated("command", "operation 5 cancelled: it had not begun"), row("中止正在执行的操作", "尚未开始"));
         let level = "log level debug for 60 s: api@0; no answer from gateway@0";
-        assert_eq!(result("command", level), row("将 api@0 的日志级别设为 debug", "gateway@0 没有响应"));
+        assert_eq!(translated("command", level), row("将 api@0 的日志级别设为 debug", "gateway@0 没有响应"));
         let refused = "Reload needs the role operator, this peer has viewer: ask ben";
         let event = Event { kind: "denied".into(), cause: "denied".into(), text: refused.into(), ..Event::default() };
-        assert_eq!(told(&action(Lang::Chinese, &event).0, Lang::Chinese), "Reload 需要角色 operator，调用者只有 viewer：ask ben");
+        assert_eq!(
+            describe_action(&action_from_event(Lang::Chinese, &event).0, Lang::Chinese),
+            "Reload 需要角色 operator，调用者只有 viewer：ask ben"
+        );
     }
 }

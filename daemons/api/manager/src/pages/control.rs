@@ -20,50 +20,50 @@ use wk_rpc::{Row, Table};
 use super::lang::{Lang, texts};
 
 texts! {
-    supervisor_is_silent = "the supervisor does not answer", "supervisor 没有响应";
+    supervisor_timeout = "the supervisor does not answer", "supervisor 没有响应";
 }
 
 /// Client of the supervisor that acts for one operator.
-pub(crate) type Supervisor = SupervisorClient<InterceptedService<Channel, Acting>>;
+pub(crate) type Supervisor = SupervisorClient<InterceptedService<Channel, OperatorInterceptor>>;
 
 /// Connection to `control.sock` of this node.
 #[derive(Debug, Clone)]
 pub struct Control {
     channel: Channel,
     socket: PathBuf,
-    busy: Arc<Mutex<Busy>>,
+    cpu_usage: Arc<Mutex<CpuTracker>>,
 }
 
 /// Age and processor time of each process at the last two checks, to calculate the current load. Unit: ms.
 #[derive(Debug, Default)]
-struct Busy(HashMap<u32, [(u64, u64); 2]>);
+struct CpuTracker(HashMap<u32, [(u64, u64); 2]>);
 
 /// Minimum time between two checks that are compared. Unit: ms.
-const LOOKS_APART_MS: u64 = 1500;
+const SAMPLE_GAP_MS_MIN: u64 = 1500;
 
-impl Busy {
+impl CpuTracker {
     /// Returns the processor use of a process since an earlier check, or since its start. Unit: thousandths of a core.
-    fn of(&mut self, one: &InstanceStatus) -> u64 {
-        let (now, whole) = ((one.up_ms, one.cpu_ms), one.cpu_ms * 1000 / one.up_ms.max(1));
-        let [old, new] = self.0.entry(one.pid).or_insert([now; 2]);
-        if now.0 < new.0 {
+    fn usage(&mut self, instance: &InstanceStatus) -> u64 {
+        let (sample, average) = ((instance.up_ms, instance.cpu_ms), instance.cpu_ms * 1000 / instance.up_ms.max(1));
+        let [old, new] = self.0.entry(instance.pid).or_insert([sample; 2]);
+        if sample.0 < new.0 {
             // The pid now belongs to another process.
-            (*old, *new) = (now, now);
-        } else if now.0 - new.0 >= LOOKS_APART_MS {
-            (*old, *new) = (*new, now);
+            (*old, *new) = (sample, sample);
+        } else if sample.0 - new.0 >= SAMPLE_GAP_MS_MIN {
+            (*old, *new) = (*new, sample);
         }
-        match now.0 - old.0 {
-            past @ 1000.. => now.1.saturating_sub(old.1) * 1000 / past,
-            _ => whole,
+        match sample.0 - old.0 {
+            elapsed_ms @ 1000.. => sample.1.saturating_sub(old.1) * 1000 / elapsed_ms,
+            _ => average,
         }
     }
 }
 
 /// Names the operator in each call, so that the supervisor can record it.
 #[derive(Debug, Clone)]
-pub struct Acting(Option<MetadataValue<tonic::metadata::Ascii>>);
+pub struct OperatorInterceptor(Option<MetadataValue<tonic::metadata::Ascii>>);
 
-impl Interceptor for Acting {
+impl Interceptor for OperatorInterceptor {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(name) = &self.0 {
             request.metadata_mut().insert("wk-operator", name.clone());
@@ -73,55 +73,55 @@ impl Interceptor for Acting {
 }
 
 impl Control {
-    pub fn new(runtime: &Path) -> Self {
-        let socket = runtime.join("control.sock");
-        Self { channel: wk_rpc::dial_lazy(&socket), socket, busy: Arc::default() }
+    pub fn new(runtime_dir: &Path) -> Self {
+        let socket = runtime_dir.join("control.sock");
+        Self { channel: wk_rpc::dial_lazy(&socket), socket, cpu_usage: Arc::default() }
     }
 
     /// Returns whether this node has a supervisor. Does not check that the supervisor answers.
-    pub(crate) fn is_there(&self) -> bool {
+    pub(crate) fn has_supervisor(&self) -> bool {
         self.socket.exists()
     }
 
     /// Returns the processor use of each process, in the given order. Unit: thousandths of a core.
-    pub fn busy(&self, all: &[InstanceStatus]) -> Vec<u64> {
-        let mut busy = self.busy.lock();
-        busy.0.retain(|pid, _| all.iter().any(|one| one.pid == *pid));
-        all.iter().map(|one| busy.of(one)).collect()
+    pub fn cpu_usage(&self, instances: &[InstanceStatus]) -> Vec<u64> {
+        let mut tracker = self.cpu_usage.lock();
+        tracker.0.retain(|pid, _| instances.iter().any(|instance| instance.pid == *pid));
+        instances.iter().map(|instance| tracker.usage(instance)).collect()
     }
 
     /// Returns a client that acts for this operator.
-    pub fn of(&self, operator: &Operator) -> Supervisor {
+    pub fn client_for(&self, operator: &Operator) -> Supervisor {
         // Names may contain characters that are not allowed in a header.
-        self.acting(Acting(operator.name.escape_default().to_string().parse().ok()))
+        self.client(OperatorInterceptor(operator.name.escape_default().to_string().parse().ok()))
     }
 
     /// Returns a client for this process's own calls, which name no operator.
-    pub fn own(&self) -> Supervisor {
-        self.acting(Acting(None))
+    pub fn anonymous_client(&self) -> Supervisor {
+        self.client(OperatorInterceptor(None))
     }
 
-    fn acting(&self, acting: Acting) -> Supervisor {
-        SupervisorClient::with_interceptor(self.channel.clone(), acting).max_decoding_message_size(wk_rpc::limits::MESSAGE_BYTES_MAX)
+    fn client(&self, interceptor: OperatorInterceptor) -> Supervisor {
+        SupervisorClient::with_interceptor(self.channel.clone(), interceptor).max_decoding_message_size(wk_rpc::limits::MESSAGE_BYTES_MAX)
     }
 }
 
 /// Waits for the answer to a call, at most for [`PAGE_DEADLINE`].
-pub async fn answer<T>(call: impl Future<Output = Result<tonic::Response<T>, Status>>) -> Result<T, Status> {
-    let answer = timeout(PAGE_DEADLINE, call).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
-    answer.map(tonic::Response::into_inner)
+pub async fn call_with_timeout<T>(call: impl Future<Output = Result<tonic::Response<T>, Status>>) -> Result<T, Status> {
+    let result = timeout(PAGE_DEADLINE, call).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
+    result.map(tonic::Response::into_inner)
 }
 
 /// Says why a call failed, for an operator. A refusal has the supervisor's own text, or its translation.
-pub(crate) fn why_not(t: Lang, status: &Status) -> String {
+pub(crate) fn describe_error(t: Lang, status: &Status) -> String {
     match status.code() {
-        Code::Unavailable | Code::DeadlineExceeded => t.supervisor_is_silent().to_owned(),
-        _ => t.quoted(status.message()),
+        Code::Unavailable | Code::DeadlineExceeded => t.supervisor_timeout().to_owned(),
+        _ => t.translate(status.message()),
     }
 }
 
 /// Creates a status from the node table, for nodes whose supervisor does not answer. `None`: there is no table yet.
-pub(crate) fn of_table(table: &Table) -> Option<Snapshot> {
+pub(crate) fn status_from_table(table: &Table) -> Option<Snapshot> {
     let instance = |row: &Row| InstanceStatus {
         name: row.name.to_string(),
         state: row.state.into(),
@@ -139,23 +139,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_a_supervisor_the_table_says_how_the_processes_are() {
+    fn status_falls_back_to_the_node_table() {
         use wk_proto::node::v1::{Instance, State, Table as Told};
         let instance = Instance { name: "api@0".into(), state: State::Ready.into(), ..Instance::default() };
         let status =
-            of_table(&Table::from(Told { epoch: 3, node_id: 1, admitted: true, instances: vec![instance], ..Told::default() })).unwrap();
+            status_from_table(&Table::from(Told { epoch: 3, node_id: 1, admitted: true, instances: vec![instance], ..Told::default() }))
+                .unwrap();
         assert!(status.admitted && status.instances.len() == 1 && status.instances[0].state() == State::Ready);
-        assert_eq!(of_table(&Table::default()), None);
+        assert_eq!(status_from_table(&Table::default()), None);
     }
 
     #[test]
-    fn use_is_that_since_the_last_look() {
-        let mut busy = Busy::default();
-        let mut of = |cpu_ms, up_ms| busy.of(&InstanceStatus { pid: 7, cpu_ms, up_ms, ..InstanceStatus::default() });
-        assert_eq!(of(1000, 10_000), 100, "since its start");
-        assert_eq!(of(1010, 10_500), 96, "too close");
-        assert_eq!(of(2000, 12_000), 500);
-        assert_eq!(of(2000, 14_000), 0);
-        assert_eq!(of(30, 100), 300, "another process");
+    fn cpu_usage_is_measured_between_samples() {
+        let mut tracker = CpuTracker::default();
+        let mut usage = |cpu_ms, up_ms| tracker.usage(&InstanceStatus { pid: 7, cpu_ms, up_ms, ..InstanceStatus::default() });
+        assert_eq!(usage(1000, 10_000), 100, "since its start");
+        assert_eq!(usage(1010, 10_500), 96, "too close");
+        assert_eq!(usage(2000, 12_000), 500);
+        assert_eq!(usage(2000, 14_000), 0);
+        assert_eq!(usage(30, 100), 300, "another process");
     }
 }

@@ -17,179 +17,191 @@ use tokio::time::timeout;
 use tonic::{Request, Status};
 use wk_business::actions::Action;
 use wk_business::limits::PAGE_DEADLINE;
-use wk_business::metrics::LastAnswer;
-use wk_business::operators::rights::INSTALL;
+use wk_business::metrics::LastResponse;
+use wk_business::operators::rights::RESOURCE_INSTALL;
 use wk_business::plugins;
-use wk_business::text::{unix_ms, without_secrets};
+use wk_business::text::{redact_url, unix_ms};
 use wk_config::OnTimeout;
 use wk_proto::api::v1 as api;
 use wk_proto::api::v1::webhooks_server::Webhooks as _;
 use wk_proto::plugin::v1 as host;
 
-use super::visit::{Order, Visit, short};
+use super::context::{PageContext, PostedForm, shorten};
 use super::{Pages, path};
-use texts::{Mood, Shown};
+use texts::{Badge, ExtensionsHealth};
 
 pub(super) fn routes() -> Router<Pages> {
     Router::new()
         .route("/web/extensions", get(show))
         .route("/web/extensions/install", post(install))
         .route("/web/extensions/webhooks/{name}", get(webhook::show))
-        .route("/web/extensions/webhooks/{name}/{order}", post(webhook::order))
+        .route("/web/extensions/webhooks/{name}/{order}", post(webhook::handle_action))
         .route("/web/extensions/plugins/{no}", get(plugin::show))
-        .route("/web/extensions/plugins/{no}/{order}", post(plugin::order))
+        .route("/web/extensions/plugins/{no}/{order}", post(plugin::handle_action))
 }
 
 /// Answer of a part of the node, or the error text.
-pub(super) type Known<T> = Result<T, String>;
+pub(super) type Fetched<T> = Result<T, String>;
 
 /// Waits for an answer, at most for [`PAGE_DEADLINE`].
-async fn known<T>(call: impl Future<Output = Result<T, Status>>) -> Known<T> {
+async fn fetch<T>(call: impl Future<Output = Result<T, Status>>) -> Fetched<T> {
     match timeout(PAGE_DEADLINE, call).await {
-        Ok(answer) => answer.map_err(|status| status.message().to_owned()),
+        Ok(result) => result.map_err(|status| status.message().to_owned()),
         Err(_) => Err(format!("no answer within {} s", PAGE_DEADLINE.as_secs())),
     }
 }
 
 /// Lists all webhook endpoints.
-pub(super) async fn webhooks(pages: &Pages) -> Known<Vec<api::Endpoint>> {
-    known(async { Ok(pages.webhooks.list(Request::new(api::ListRequest {})).await?.into_inner().endpoints) }).await
+pub(super) async fn list_webhooks(pages: &Pages) -> Fetched<Vec<api::Endpoint>> {
+    fetch(async { Ok(pages.webhooks.list(Request::new(api::ListRequest {})).await?.into_inner().endpoints) }).await
 }
 
-/// Lists the plugins with the id `no`, or all plugins if `no` is empty.
-async fn plugins(pages: &Pages, no: &str) -> Known<Vec<host::Plugin>> {
-    let request = host::ListRequest { no: no.to_owned() };
-    known(async { Ok(pages.plugins.call(|mut host| async move { host.list(request).await }).await?.plugins) }).await
+/// Lists the plugins with the id `plugin_no`, or all plugins if `plugin_no` is empty.
+async fn list_plugins(pages: &Pages, plugin_no: &str) -> Fetched<Vec<host::Plugin>> {
+    let request = host::ListRequest { no: plugin_no.to_owned() };
+    fetch(async { Ok(pages.plugins.call(|mut host| async move { host.list(request).await }).await?.plugins) }).await
 }
 
 /// A row of the webhook table.
 struct WebhookRow {
     href: String,
-    state: Shown,
-    waits: String,
-    of: api::Endpoint,
+    state: Badge,
+    backlog: String,
+    endpoint: api::Endpoint,
 }
 
 /// A row of the plugin table.
 struct PluginRow {
     href: String,
-    state: Shown,
+    state: Badge,
     calls: u64,
     failed: u64,
-    slowest: String,
-    of: host::Plugin,
+    p99: String,
+    plugin: host::Plugin,
 }
 
 /// A kind of request to the backend: the `beforeSend` hook, or the datasource.
-struct Question {
-    what: &'static str,
+struct BackendHook {
+    purpose: &'static str,
     url: String,
-    state: Shown,
-    facts: String,
+    state: Badge,
+    stats: String,
 }
 
 #[derive(Template)]
 #[template(path = "extensions.html", blocks = ["all"])]
 struct ExtensionsPage<'a> {
-    v: &'a Visit,
-    head: Shown,
+    ctx: &'a PageContext,
+    heading: Badge,
     advice: &'static str,
-    webhooks: Known<Vec<WebhookRow>>,
-    questions: Vec<Question>,
-    plugins: Known<Vec<PluginRow>>,
+    webhooks: Fetched<Vec<WebhookRow>>,
+    hooks: Vec<BackendHook>,
+    plugins: Fetched<Vec<PluginRow>>,
     /// Folder with the programs of plugins.
     plugins_dir: &'a str,
-    asks: bool,
+    show_install_dialog: bool,
 }
 
-async fn show(State(pages): State<Pages>, v: Visit) -> Response {
-    let (webhooks, plugins) = tokio::join!(webhooks(&pages), plugins(&pages, ""));
-    let (t, now_ms) = (v.t, unix_ms());
-    let away = pages.metrics.hook_is_silent();
-    let none = pages.config.before_send.url.is_empty() && pages.config.datasource.is_none();
-    let mood = Mood { webhooks: webhooks.as_ref().ok().map(Vec::as_slice), plugins: plugins.as_ref().ok().map(Vec::as_slice), away, none };
-    let (head, advice) = match mood.sentence(t, now_ms) {
-        (head, _) if head.class.is_empty() && pages.metrics.datasource_is_silent() => {
-            (Shown { class: "warn", text: t.extensions_source_away().to_owned() }, "")
+async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
+    let (webhooks, plugins) = tokio::join!(list_webhooks(&pages), list_plugins(&pages, ""));
+    let (t, now_ms) = (ctx.t, unix_ms());
+    let hook_down = pages.metrics.is_hook_unresponsive();
+    let no_hooks = pages.config.before_send.url.is_empty() && pages.config.datasource.is_none();
+    let health = ExtensionsHealth {
+        webhooks: webhooks.as_ref().ok().map(Vec::as_slice),
+        plugins: plugins.as_ref().ok().map(Vec::as_slice),
+        hook_down,
+        no_hooks,
+    };
+    let (heading, advice) = match health.heading(t, now_ms) {
+        (heading, _) if heading.class.is_empty() && pages.metrics.is_datasource_unresponsive() => {
+            (Badge { class: "warn", text: t.extensions_datasource_down().to_owned() }, "")
         }
-        (head, _)
-            if head.class.is_empty()
-                && [&pages.metrics.hook_last, &pages.metrics.datasource_last].iter().any(|one| one.why().is_some()) =>
+        (heading, _)
+            if heading.class.is_empty()
+                && [&pages.metrics.hook_last_response, &pages.metrics.datasource_last_response]
+                    .iter()
+                    .any(|last| last.parse_error().is_some()) =>
         {
-            (Shown { class: "warn", text: t.extensions_misread().to_owned() }, "")
+            (Badge { class: "warn", text: t.extensions_bad_response().to_owned() }, "")
         }
-        said => said,
+        other => other,
     };
-    let webhook = |of: api::Endpoint| WebhookRow {
-        href: path(&["extensions", "webhooks", &of.name]),
-        state: texts::webhook(t, &of, now_ms),
-        waits: texts::waiting(t, of.waiting, of.notices),
-        of,
+    let webhook_row = |entry: api::Endpoint| WebhookRow {
+        href: path(&["extensions", "webhooks", &entry.name]),
+        state: texts::webhook_badge(t, &entry, now_ms),
+        backlog: texts::describe_backlog(t, entry.waiting, entry.notices),
+        endpoint: entry,
     };
-    let plugin = |of: host::Plugin| PluginRow {
-        href: path(&["extensions", "plugins", texts::name(&of)]),
-        state: texts::plugin(t, &of),
-        calls: of.calls.iter().map(|calls| calls.calls).sum(),
-        failed: of.calls.iter().map(|calls| calls.failed).sum(),
-        slowest: of.calls.iter().map(|calls| calls.p99_us).max().filter(|us| *us > 0).map_or_else(String::new, |us| texts::time(t, us)),
-        of,
+    let plugin_row = |entry: host::Plugin| PluginRow {
+        href: path(&["extensions", "plugins", texts::plugin_name(&entry)]),
+        state: texts::plugin_badge(t, &entry),
+        calls: entry.calls.iter().map(|calls| calls.calls).sum(),
+        failed: entry.calls.iter().map(|calls| calls.failed).sum(),
+        p99: entry.calls.iter().map(|calls| calls.p99_us).max().filter(|us| *us > 0).map_or_else(String::new, |us| texts::format_us(t, us)),
+        plugin: entry,
     };
     let page = ExtensionsPage {
-        v: &v,
-        head,
+        ctx: &ctx,
+        heading,
         advice,
-        webhooks: webhooks.map(|all| all.into_iter().map(webhook).collect()),
-        questions: questions(&pages, &v),
-        plugins: plugins.map(|all| all.into_iter().map(plugin).collect()),
-        plugins_dir: &pages.config.shown.plugins_dir,
-        asks: v.asked("ask") == "install" && v.may(INSTALL),
+        webhooks: webhooks.map(|entries| entries.into_iter().map(webhook_row).collect()),
+        hooks: backend_hooks(&pages, &ctx),
+        plugins: plugins.map(|entries| entries.into_iter().map(plugin_row).collect()),
+        plugins_dir: &pages.config.monitoring.plugins_dir,
+        show_install_dialog: ctx.query_param("ask") == "install" && ctx.can_change(RESOURCE_INSTALL),
     };
-    v.show(&page, &[("all", &|| page.as_all().render())])
+    ctx.render(&page, &[("all", &|| page.as_all().render())])
 }
 
 /// Describes the `beforeSend` hook and the datasource, if they are configured.
-fn questions(pages: &Pages, v: &Visit) -> Vec<Question> {
+fn backend_hooks(pages: &Pages, ctx: &PageContext) -> Vec<BackendHook> {
     let config = &pages.config;
     let metrics = &pages.metrics;
-    let t = v.t;
-    let hook = &config.before_send;
-    let works = |last: &LastAnswer| match last.why() {
-        Some(why) => Shown { class: "warn", text: t.question_misread(why) },
-        None if last.was_asked() => Shown { class: "", text: t.question_answered().to_owned() },
-        None => Shown { class: "", text: t.question_unknown().to_owned() },
+    let t = ctx.t;
+    let before_send = &config.before_send;
+    let badge_for = |last: &LastResponse| match last.parse_error() {
+        Some(reason) => Badge { class: "warn", text: t.hook_state_bad_response(reason) },
+        None if last.has_requested() => Badge { class: "", text: t.hook_state_ok().to_owned() },
+        None => Badge { class: "", text: t.hook_state_unused().to_owned() },
     };
-    let mut questions = Vec::new();
-    if !hook.url.is_empty() {
-        let silent = if hook.on_timeout == OnTimeout::Allow { t.question_passed() } else { t.question_refused() };
-        let [allowed, refused, changed, silence] = metrics.verdicts().map(|count| t.count(count));
-        questions.push(Question {
-            what: t.question_send(),
-            url: without_secrets(&hook.url),
-            state: if metrics.hook_is_silent() { Shown { class: "bad", text: silent.to_owned() } } else { works(&metrics.hook_last) },
-            facts: t.question_verdicts(allowed, refused, changed, silence),
+    let mut hooks = Vec::new();
+    if !before_send.url.is_empty() {
+        let timeout_text =
+            if before_send.on_timeout == OnTimeout::Allow { t.hook_state_down_allowing() } else { t.hook_state_down_refusing() };
+        let [allowed, refused, changed, timeouts] = metrics.verdict_counts().map(|count| t.count(count));
+        hooks.push(BackendHook {
+            purpose: t.hook_purpose_send(),
+            url: redact_url(&before_send.url),
+            state: if metrics.is_hook_unresponsive() {
+                Badge { class: "bad", text: timeout_text.to_owned() }
+            } else {
+                badge_for(&metrics.hook_last_response)
+            },
+            stats: t.hook_verdicts(allowed, refused, changed, timeouts),
         });
     }
     if let Some(url) = &config.datasource {
-        let away = Shown { class: "warn", text: t.question_away().to_owned() };
-        questions.push(Question {
-            what: if config.pulls.is_empty() { t.question_accounts() } else { t.question_members() },
-            url: without_secrets(url),
-            state: if metrics.datasource_is_silent() { away } else { works(&metrics.datasource_last) },
-            facts: String::new(),
+        let down = Badge { class: "warn", text: t.hook_state_down().to_owned() };
+        hooks.push(BackendHook {
+            purpose: if config.datasource_pulls.is_empty() { t.hook_purpose_accounts() } else { t.hook_purpose_members() },
+            url: redact_url(url),
+            state: if metrics.is_datasource_unresponsive() { down } else { badge_for(&metrics.datasource_last_response) },
+            stats: String::new(),
         });
     }
-    questions
+    hooks
 }
 
-async fn install(State(pages): State<Pages>, order: Order) -> Response {
-    if let Some(no) = order.refuse(INSTALL) {
-        return no;
+async fn install(State(pages): State<Pages>, form: PostedForm) -> Response {
+    if let Some(refusal) = form.check_right(RESOURCE_INSTALL) {
+        return refusal;
     }
-    let (t, url) = (order.visit.t, order.field("url").trim().to_owned());
-    let action = Action::InstallPlugin { address: without_secrets(&url).into() };
+    let (t, url) = (form.ctx.t, form.field("url").trim().to_owned());
+    let action = Action::InstallPlugin { address: redact_url(&url).into() };
     let result = match plugins::install(&pages.plugins, url).await {
         Ok(installed) => t.plugin_installed(installed.name),
-        Err(err) => t.plugin_not_installed(short(&err.to_string())),
+        Err(err) => t.plugin_not_installed(shorten(&err.to_string())),
     };
-    order.done(&action, &result)
+    form.finish(&action, &result)
 }

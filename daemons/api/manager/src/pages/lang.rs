@@ -71,9 +71,9 @@ macro_rules! texts {
 pub use texts;
 
 texts! {
-    name_of_the_other = "中文", "English";
-    code = "en", "zh-CN";
-    code_of_the_other = "zh-CN", "en";
+    other_language_name = "中文", "English";
+    language_code = "en", "zh-CN";
+    other_language_code = "zh-CN", "en";
     overview = "Overview", "总览";
     processes = "Processes", "进程";
     users = "Users", "用户";
@@ -83,19 +83,19 @@ texts! {
     settings = "Settings", "设置";
     more = "More", "更多";
     pages = "Pages", "页面";
-    skip = "Skip to content", "跳到正文";
-    find = "Find a user, channel, message or process", "查找用户、频道、消息或进程";
-    light_or_dark = "Light or dark", "浅色或深色";
+    skip_to_content = "Skip to content", "跳到正文";
+    search_everything = "Find a user, channel, message or process", "查找用户、频道、消息或进程";
+    toggle_theme = "Light or dark", "浅色或深色";
     node(id) = "Node {id}", "节点 {id}";
-    at_node(at, home) = "You are at node {at}, {home} serves", "您在节点 {at}，由 {home} 提供服务";
+    entry_and_serving_node(entry, serving) = "You are at node {entry}, {serving} serves", "您在节点 {entry}，由 {serving} 提供服务";
     signed_in_as(name) = "signed in as {name}", "已登录 {name}";
     sign_out = "Sign out", "退出";
     sign_in = "Sign in", "登录";
     cancel = "Cancel", "取消";
-    lost = "This page has lost the server. What you see is out of date; the page reconnects by itself.", "页面与服务器失去连接。所见内容已过时，恢复后会自动继续。";
+    connection_lost = "This page has lost the server. What you see is out of date; the page reconnects by itself.", "页面与服务器失去连接。所见内容已过时，恢复后会自动继续。";
     signed_out = "You are signed out. What you have written is still here: sign in again in another tab, then go on.", "您已退出登录。已填写的内容仍在此处：请在另一个标签页中重新登录，然后继续。";
-    not_allowed(what) = "You may not do this: your account has no right to {what}.", "没有权限：您的账号不能更改 {what}。";
-    form_is_old = "Nothing was changed: this form was out of date. Try again.", "未做任何更改：表单已过期，请重试。";
+    not_allowed(resource) = "You may not do this: your account has no right to {resource}.", "没有权限：您的账号不能更改 {resource}。";
+    form_expired = "Nothing was changed: this form was out of date. Try again.", "未做任何更改：表单已过期，请重试。";
     no_such_page = "There is no such page", "没有这个页面";
     to_the_overview = "To the overview", "回到总览";
 }
@@ -132,14 +132,14 @@ impl Lang {
     }
 
     /// Formats a time: `0.34 s`, `12 s`, `22 min`, `5 h`, `12 d`.
-    pub fn span(self, ms: u64) -> String {
-        let zh = self == Self::Chinese;
+    pub fn duration(self, ms: u64) -> String {
+        let is_chinese = self == Self::Chinese;
         let (number, unit) = match ms {
-            0..10_000 => return format!("{}.{:02} {}", ms / 1000, ms % 1000 / 10, if zh { "秒" } else { "s" }),
-            10_000..120_000 => (ms / 1000, if zh { "秒" } else { "s" }),
-            120_000..7_200_000 => (ms / 60_000, if zh { "分钟" } else { "min" }),
-            7_200_000..172_800_000 => (ms / 3_600_000, if zh { "小时" } else { "h" }),
-            _ => (ms / 86_400_000, if zh { "天" } else { "d" }),
+            0..10_000 => return format!("{}.{:02} {}", ms / 1000, ms % 1000 / 10, if is_chinese { "秒" } else { "s" }),
+            10_000..120_000 => (ms / 1000, if is_chinese { "秒" } else { "s" }),
+            120_000..7_200_000 => (ms / 60_000, if is_chinese { "分钟" } else { "min" }),
+            7_200_000..172_800_000 => (ms / 3_600_000, if is_chinese { "小时" } else { "h" }),
+            _ => (ms / 86_400_000, if is_chinese { "天" } else { "d" }),
         };
         format!("{number} {unit}")
     }
@@ -150,16 +150,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_are_written_for_people() {
+    fn formats_counts_sizes_and_durations() {
         let t = Lang::English;
         assert_eq!([0, 999, 1000, 12_480, 1_234_567].map(|n| t.count(n)), ["0", "999", "1,000", "12,480", "1,234,567"]);
         assert_eq!([340, 4 << 20, 4_404_019, 212 << 20, 3 << 40].map(|n| t.bytes(n)), ["340 B", "4.0 MB", "4.2 MB", "212 MB", "3.0 TB"]);
-        assert_eq!([340, 12_000, 1_320_000, 20_000_000, 1_040_000_000].map(|n| t.span(n)), ["0.34 s", "12 s", "22 min", "5 h", "12 d"]);
-        assert_eq!(Lang::Chinese.span(1_320_000), "22 分钟");
+        assert_eq!([340, 12_000, 1_320_000, 20_000_000, 1_040_000_000].map(|n| t.duration(n)), ["0.34 s", "12 s", "22 min", "5 h", "12 d"]);
+        assert_eq!(Lang::Chinese.duration(1_320_000), "22 分钟");
     }
 
     #[test]
-    fn a_browser_says_its_language() {
+    fn parses_accept_language() {
         for (text, lang) in [
             ("zh-CN,zh;q=0.9,en;q=0.8", Some(Lang::Chinese)),
             ("de-DE, en;q=0.7", Some(Lang::English)),

@@ -5,114 +5,133 @@ use axum::extract::{Request, State};
 use axum::http::header::{self, HeaderValue};
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
-use wk_business::limits::{BROWSER_KNOWN, SESSION_TIME};
-use wk_business::operators::{ADMIN, Operator, Origin, Refused, SignIn};
+use wk_business::limits::{KNOWN_BROWSER_TTL, SESSION_TTL};
+use wk_business::operators::{ADMIN, Authenticator, Operator, Origin, SignInError};
 
 use super::Pages;
+use super::context::{PageContext, PostedForm, RequestInfo, cookie, html_response, is_cross_site, read_form_fields, redirect};
 use super::lang::{Lang, texts};
-use super::visit::{Look, Order, Visit, cookie, fields, go, html, is_foreign};
 use crate::limits::SIGN_IN_BYTES_MAX;
 
 texts! {
-    who_are_you = "Sign in to look after this node", "登录以管理此节点";
+    login_heading = "Sign in to look after this node", "登录以管理此节点";
     name = "Name", "用户名";
     password = "Password", "密码";
-    wrong = "This name and password do not belong together.", "用户名或密码不正确。";
-    wait(time) = "Too many attempts. Try again in {time}.", "尝试次数过多，请在 {time}后重试。";
-    where_is_it = "The password was shown when this node was started for the first time. A new one: ", "密码在节点首次启动时显示过一次。重新设置：";
-    none_yet = "Nobody has a password yet. Make one: ", "还没有密码。请先创建：";
+    wrong_credentials = "This name and password do not belong together.", "用户名或密码不正确。";
+    too_many_attempts(time) = "Too many attempts. Try again in {time}.", "尝试次数过多，请在 {time}后重试。";
+    password_hint = "The password was shown when this node was started for the first time. A new one: ", "密码在节点首次启动时显示过一次。重新设置：";
+    no_password_yet = "Nobody has a password yet. Make one: ", "还没有密码。请先创建：";
 }
 
 #[derive(Template)]
 #[template(path = "login.html")]
-struct Login<'a> {
-    v: &'a Look,
+struct LoginPage<'a> {
+    request: &'a RequestInfo,
     t: Lang,
     name: &'a str,
-    why: &'a str,
-    closed: bool,
+    error: &'a str,
+    no_password: bool,
 }
 
-/// Shows the sign-in page at the requested address.
-pub(super) fn page(pages: &Pages, look: &Look) -> Response {
-    again(pages, look, ADMIN, "")
+/// Shows the sign-in page at the requested URL.
+pub(super) fn login_page(pages: &Pages, request_info: &RequestInfo) -> Response {
+    login_page_with_error(pages, request_info, ADMIN, "")
 }
 
 /// Shows the sign-in page after a failed attempt, with the name from that attempt.
-fn again(pages: &Pages, look: &Look, name: &str, why: &str) -> Response {
-    html(Login { v: look, t: look.t, name, why, closed: pages.sign_in.is_closed() }.render())
+fn login_page_with_error(pages: &Pages, request_info: &RequestInfo, name: &str, error: &str) -> Response {
+    html_response(
+        LoginPage { request: request_info, t: request_info.t, name, error, no_password: pages.sign_in.has_no_operators() }.render(),
+    )
 }
 
 pub(super) async fn show(State(pages): State<Pages>, request: Request) -> Response {
-    let look = Look { here: "/web/".to_owned(), ..Look::of(&request.into_parts().0, &pages.config.proxies) };
-    page(&pages, &look)
+    let request_info = RequestInfo { url: "/web/".to_owned(), ..RequestInfo::from_parts(&request.into_parts().0, &pages.config.proxies) };
+    login_page(&pages, &request_info)
 }
 
 pub(super) async fn sign_in(State(pages): State<Pages>, request: Request) -> Result<Response, Response> {
     let (parts, body) = request.into_parts();
-    let fields = fields(body, SIGN_IN_BYTES_MAX).await?;
+    let fields = read_form_fields(body, SIGN_IN_BYTES_MAX).await?;
     let field = |name: &str| fields.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value);
-    let look = Look { here: field("to").to_owned(), ..Look::of(&parts, &pages.config.proxies) };
+    let request_info = RequestInfo { url: field("to").to_owned(), ..RequestInfo::from_parts(&parts, &pages.config.proxies) };
     // Otherwise any website could use up the attempts of its visitors.
-    if is_foreign(&parts.headers) {
-        return Err(again(&pages, &look, ADMIN, look.t.form_is_old()));
+    if is_cross_site(&parts.headers) {
+        return Err(login_page_with_error(&pages, &request_info, ADMIN, request_info.t.form_expired()));
     }
     let name = field("name").trim();
-    let known = format!("wk_known_{}", pages.sign_in.mark_of_cookies());
-    let browser = cookie(&parts.headers, &known).and_then(|cookie| pages.sign_in.browser(&cookie, name));
-    match pages.sign_in.check(Origin { address: look.from, browser }, name, field("password")).await {
+    let browser_cookie = format!("wk_known_{}", pages.sign_in.cookie_name_suffix());
+    let browser = cookie(&parts.headers, &browser_cookie).and_then(|cookie| pages.sign_in.browser_id(&cookie, name));
+    match pages.sign_in.sign_in(Origin { address: request_info.client_ip, browser }, name, field("password")).await {
         Ok(operator) => {
-            let mut response = with_cookie(&look.here, &own_session(&look, &pages.sign_in, &operator));
-            add_cookie(&mut response, &session_cookie(&look, &known, &pages.sign_in.known_browser(&operator), BROWSER_KNOWN.as_secs()));
+            let mut response = redirect_with_cookie(&request_info.url, &new_session_cookie(&request_info, &pages.sign_in, &operator));
+            add_cookie(
+                &mut response,
+                &session_cookie(
+                    &request_info,
+                    &browser_cookie,
+                    &pages.sign_in.issue_browser_cookie(&operator),
+                    KNOWN_BROWSER_TTL.as_secs(),
+                ),
+            );
             Ok(response)
         }
-        Err(Refused::Wrong) => Err(again(&pages, &look, name, look.t.wrong())),
-        Err(Refused::Wait(time)) => {
-            let ms = u64::try_from(time.as_millis()).unwrap_or(0).max(10_000);
-            let mut response = again(&pages, &look, name, &look.t.wait(look.t.span(ms)));
+        Err(SignInError::InvalidCredentials) => Err(login_page_with_error(&pages, &request_info, name, request_info.t.wrong_credentials())),
+        Err(SignInError::RateLimited(wait)) => {
+            let ms = u64::try_from(wait.as_millis()).unwrap_or(0).max(10_000);
+            let mut response =
+                login_page_with_error(&pages, &request_info, name, &request_info.t.too_many_attempts(request_info.t.duration(ms)));
             *response.status_mut() = StatusCode::TOO_MANY_REQUESTS;
             Err(response)
         }
     }
 }
 
-pub(super) async fn sign_out(order: Order) -> Response {
-    let (mut response, look) = (go("/web/login"), &order.visit.look);
-    add_cookie(&mut response, &session_cookie(look, &look.session_cookie(&order.visit.mark), "", 0));
+pub(super) async fn sign_out(form: PostedForm) -> Response {
+    let (mut response, request_info) = (redirect("/web/login"), &form.ctx.request);
+    add_cookie(&mut response, &session_cookie(request_info, &request_info.session_cookie_name(&form.ctx.cookie_suffix), "", 0));
     response
 }
 
 /// Creates the cookie for a new session of an operator.
-pub(super) fn own_session(look: &Look, sign_in: &SignIn, operator: &Operator) -> String {
-    session_cookie(look, &look.session_cookie(&sign_in.mark_of_cookies()), &sign_in.session(operator), SESSION_TIME.as_secs())
+pub(super) fn new_session_cookie(request_info: &RequestInfo, authenticator: &Authenticator, operator: &Operator) -> String {
+    session_cookie(
+        request_info,
+        &request_info.session_cookie_name(&authenticator.cookie_name_suffix()),
+        &authenticator.issue_session(operator),
+        SESSION_TTL.as_secs(),
+    )
 }
 
 /// Creates a session cookie. With `SameSite=Lax` it is sent when somebody follows a link from another site, but not with a form of another site. This
 /// is safe, because GET requests change no data.
-fn session_cookie(look: &Look, name: &str, session: &str, time_s: u64) -> String {
-    let secure = if look.secure { "; Secure" } else { "" };
-    format!("{name}={session}; Path=/; Max-Age={time_s}; HttpOnly; SameSite=Lax{secure}")
+fn session_cookie(request_info: &RequestInfo, name: &str, session: &str, max_age_s: u64) -> String {
+    let is_https = if request_info.is_https { "; Secure" } else { "" };
+    format!("{name}={session}; Path=/; Max-Age={max_age_s}; HttpOnly; SameSite=Lax{is_https}")
 }
 
 /// Returns the token that forms of this session must carry. The script fetches it before it sends a form. So a form that was opened in an earlier
 /// session can still be sent, and the typed text is not lost.
-pub(super) async fn session(visit: Visit) -> String {
-    visit.form
+pub(super) async fn csrf_token(ctx: PageContext) -> String {
+    ctx.csrf_token
 }
 
 /// Saves the language or the colours in a cookie.
-pub(super) async fn look(uri: Uri) -> Response {
+pub(super) async fn set_preference(uri: Uri) -> Response {
     let pairs: Vec<_> = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()).into_owned().collect();
     let value = |name: &str| pairs.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value.as_str());
     let to = value("to");
-    let wanted = [("lang", "wk_lang", ["en", "zh-CN"]), ("theme", "wk_theme", ["light", "dark"])];
+    let preferences = [("lang", "wk_lang", ["en", "zh-CN"]), ("theme", "wk_theme", ["light", "dark"])];
     let chosen =
-        wanted.into_iter().find_map(|(key, name, allowed)| Some((name, allowed.into_iter().find(|allowed| *allowed == value(key))?)));
-    chosen.map_or_else(|| go(to), |(name, value)| with_cookie(to, &format!("{name}={value}; Path=/; Max-Age=31536000; SameSite=Lax")))
+        preferences.into_iter().find_map(|(key, name, allowed)| Some((name, allowed.into_iter().find(|allowed| *allowed == value(key))?)));
+    chosen.map_or_else(
+        || redirect(to),
+        |(name, value)| redirect_with_cookie(to, &format!("{name}={value}; Path=/; Max-Age=31536000; SameSite=Lax")),
+    )
 }
 
-fn with_cookie(to: &str, cookie: &str) -> Response {
-    let mut response = go(to);
+fn redirect_with_cookie(to: &str, cookie: &str) -> Response {
+    let mut response = redirect(to);
     add_cookie(&mut response, cookie);
     response
 }

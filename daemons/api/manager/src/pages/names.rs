@@ -1,53 +1,53 @@
-//! Makes names of users and channels readable, and safe in addresses. A name may contain any characters, but two different names must not look the
+//! Makes names of users and channels readable, and safe in URLs. A name may contain any characters, but two different names must not look the
 //! same.
 
 use serde::Deserialize;
 
 /// Returns a name to show by itself. Characters that are invisible or change the text direction are replaced by their code points: `user⟨202E⟩evil`.
 /// Spaces that a reader would not notice are replaced too: `␣␣spaced`.
-pub fn shown(name: &str) -> String {
+pub fn display_name(name: &str) -> String {
     let mut text = String::with_capacity(name.len());
-    let mut signs = name.chars().peekable();
-    let mut last = None;
-    while let Some(sign) = signs.next() {
-        let next = signs.peek().copied();
-        match sign {
-            ' ' if matches!(last, None | Some(' ')) || matches!(next, None | Some(' ')) => text.push('␣'),
+    let mut chars = name.chars().peekable();
+    let mut previous = None;
+    while let Some(ch) = chars.next() {
+        let next = chars.peek().copied();
+        match ch {
+            ' ' if matches!(previous, None | Some(' ')) || matches!(next, None | Some(' ')) => text.push('␣'),
             // Mark these characters too, so that no name can imitate a mark.
-            '⟨' | '⟩' | '␣' => mark(&mut text, sign),
-            _ if is_hidden(sign) && !belongs(sign, last, next) => mark(&mut text, sign),
-            _ => text.push(sign),
+            '⟨' | '⟩' | '␣' => push_code_point(&mut text, ch),
+            _ if is_invisible(ch) && !is_valid_joiner(ch, previous, next) => push_code_point(&mut text, ch),
+            _ => text.push(ch),
         }
-        last = Some(sign);
+        previous = Some(ch);
     }
     text
 }
 
 /// Returns a name to show within a sentence. A right-to-left name does not change the direction of the words around it.
-pub fn name(text: &str) -> String {
-    let text = shown(text);
+pub fn inline_name(text: &str) -> String {
+    let text = display_name(text);
     if text.is_ascii() { text } else { format!("\u{2068}{text}\u{2069}") }
 }
 
 /// Returns a text that sorts just before `name`. Used as the `after` position of a list, it makes the list start at `name`.
-pub fn before(name: &str) -> String {
-    let mut signs = name.chars();
-    let previous = signs.next_back().and_then(|last| (0..u32::from(last)).rev().find_map(char::from_u32));
-    let mut place = signs.as_str().to_owned();
-    place.extend(previous.into_iter().flat_map(|previous| [previous, char::MAX]));
-    place
+pub fn cursor_before(name: &str) -> String {
+    let mut chars = name.chars();
+    let previous = chars.next_back().and_then(|last| (0..u32::from(last)).rev().find_map(char::from_u32));
+    let mut cursor = chars.as_str().to_owned();
+    cursor.extend(previous.into_iter().flat_map(|previous| [previous, char::MAX]));
+    cursor
 }
 
-fn mark(text: &mut String, sign: char) {
-    text.push_str(&format!("⟨{:04X}⟩", u32::from(sign)));
+fn push_code_point(text: &mut String, ch: char) {
+    text.push_str(&format!("⟨{:04X}⟩", u32::from(ch)));
 }
 
 /// Returns whether a character is invisible, looks like a space, or changes the text direction.
-fn is_hidden(sign: char) -> bool {
-    sign.is_control()
-        || sign != ' ' && sign.is_whitespace()
+fn is_invisible(ch: char) -> bool {
+    ch.is_control()
+        || ch != ' ' && ch.is_whitespace()
         || matches!(
-            sign,
+            ch,
             '\u{AD}' | '\u{34F}' | '\u{61C}' | '\u{115F}' | '\u{1160}' | '\u{17B4}' | '\u{17B5}' | '\u{180B}'..='\u{180F}'
                 | '\u{200B}'..='\u{200F}' | '\u{202A}'..='\u{202E}' | '\u{2060}'..='\u{206F}' | '\u{2800}' | '\u{3164}'
                 | '\u{FE00}'..='\u{FE0F}' | '\u{FEFF}' | '\u{FFA0}' | '\u{FFF0}'..='\u{FFFB}' | '\u{1BCA0}'..='\u{1BCA3}'
@@ -56,36 +56,36 @@ fn is_hidden(sign: char) -> bool {
 }
 
 /// Returns whether a joining character is allowed here: within emoji sequences, and in scripts whose letters change with their neighbours.
-fn belongs(sign: char, last: Option<char>, next: Option<char>) -> bool {
-    let is_emoji = |sign: char| matches!(sign, '\u{203C}'..='\u{2BFF}' | '\u{3030}' | '\u{303D}' | '\u{FE0F}' | '\u{1F000}'..='\u{1FAFF}');
+fn is_valid_joiner(ch: char, previous: Option<char>, next: Option<char>) -> bool {
+    let is_emoji = |ch: char| matches!(ch, '\u{203C}'..='\u{2BFF}' | '\u{3030}' | '\u{303D}' | '\u{FE0F}' | '\u{1F000}'..='\u{1FAFF}');
     let is_shaped =
-        |sign: char| matches!(sign, '\u{620}'..='\u{8FF}' | '\u{900}'..='\u{DFF}' | '\u{1000}'..='\u{109F}' | '\u{1780}'..='\u{18AF}');
-    match sign {
-        '\u{FE0F}' => last.is_some_and(|last| is_emoji(last) && last != sign),
-        '\u{200D}' if last.is_some_and(is_emoji) => next.is_some_and(is_emoji),
-        '\u{200C}' | '\u{200D}' => last.is_some_and(is_shaped) && next.is_some_and(is_shaped),
+        |ch: char| matches!(ch, '\u{620}'..='\u{8FF}' | '\u{900}'..='\u{DFF}' | '\u{1000}'..='\u{109F}' | '\u{1780}'..='\u{18AF}');
+    match ch {
+        '\u{FE0F}' => previous.is_some_and(|previous| is_emoji(previous) && previous != ch),
+        '\u{200D}' if previous.is_some_and(is_emoji) => next.is_some_and(is_emoji),
+        '\u{200C}' | '\u{200D}' => previous.is_some_and(is_shaped) && next.is_some_and(is_shaped),
         _ => false,
     }
 }
 
-/// A name in an address. Browsers resolve `.` and `..` as relative paths, even if they are escaped. So these names get a `~` in front, and so do
+/// A name in a URL. Browsers resolve `.` and `..` as relative paths, even if they are escaped. So these names get a `~` in front, and so do
 /// `~.`, `~~..` and the like, which keeps the escaping reversible.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(from = "String")]
-pub struct Part(pub String);
+pub struct PathSegment(pub String);
 
-impl From<String> for Part {
+impl From<String> for PathSegment {
     fn from(text: String) -> Self {
-        Self(text.strip_prefix('~').filter(|name| is_way(name)).map(str::to_owned).unwrap_or(text))
+        Self(text.strip_prefix('~').filter(|name| is_dot_segment(name)).map(str::to_owned).unwrap_or(text))
     }
 }
 
-/// Returns a name for an address, before it is percent-encoded.
-pub(super) fn in_address(name: &str) -> String {
-    if is_way(name) { format!("~{name}") } else { name.to_owned() }
+/// Returns a name for a URL, before it is percent-encoded.
+pub(super) fn escape_segment(name: &str) -> String {
+    if is_dot_segment(name) { format!("~{name}") } else { name.to_owned() }
 }
 
-fn is_way(name: &str) -> bool {
+fn is_dot_segment(name: &str) -> bool {
     matches!(name.trim_start_matches('~'), "." | "..")
 }
 
@@ -94,18 +94,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_goes_on_with_the_name_itself() {
+    fn cursor_sorts_just_before_the_name() {
         for name in ["carla", "a", "é", "user10", "\u{E000}"] {
-            let place = before(name);
-            assert!(place.as_str() < name && format!("{place}z").as_str() < name, "{name}");
+            let cursor = cursor_before(name);
+            assert!(cursor.as_str() < name && format!("{cursor}z").as_str() < name, "{name}");
         }
-        assert!(before("carla").as_str() > "carl" && before("carla").as_str() > "carl_z");
-        assert_eq!((before(""), before("a\0")), (String::new(), "a".into()));
+        assert!(cursor_before("carla").as_str() > "carl" && cursor_before("carla").as_str() > "carl_z");
+        assert_eq!((cursor_before(""), cursor_before("a\0")), (String::new(), "a".into()));
     }
 
     #[test]
-    fn names_that_differ_look_different() {
-        for (name, seen) in [
+    fn distinct_names_are_displayed_differently() {
+        for (name, expected) in [
             ("ann", "ann"),
             ("user\u{202E}evil", "user⟨202E⟩evil"),
             ("an\u{200B}n", "an⟨200B⟩n"),
@@ -118,20 +118,20 @@ mod tests {
             ("user⟨202E⟩evil", "user⟨27E8⟩202E⟨27E9⟩evil"),
             ("", ""),
         ] {
-            assert_eq!(shown(name), seen);
+            assert_eq!(display_name(name), expected);
         }
         for plain in ["مرحبا بالعالم", "👩‍👩‍👧‍👦 群组 𝕏", "❤️", "می‌خواهم", "<b>&\"'"] {
-            assert_eq!(shown(plain), plain);
+            assert_eq!(display_name(plain), plain);
         }
-        assert_eq!((name("a<b"), name("אן")), ("a<b".to_owned(), "\u{2068}אן\u{2069}".to_owned()));
+        assert_eq!((inline_name("a<b"), inline_name("אן")), ("a<b".to_owned(), "\u{2068}אן\u{2069}".to_owned()));
     }
 
     #[test]
-    fn every_name_comes_back_from_an_address() {
+    fn path_segment_round_trips() {
         for name in [".", "..", "~.", "~~..", "~", "~ann", "...", "a.", ""] {
-            let address = in_address(name);
-            assert!(!matches!(address.as_str(), "." | ".."), "{name}");
-            assert_eq!(Part::from(address).0, name);
+            let segment = escape_segment(name);
+            assert!(!matches!(segment.as_str(), "." | ".."), "{name}");
+            assert_eq!(PathSegment::from(segment).0, name);
         }
     }
 }

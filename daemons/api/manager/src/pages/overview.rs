@@ -1,13 +1,13 @@
 //! `/web/`: whether clients are affected by a problem, what happened, and what needs the operator.
 //!
-//! [`seen`] reads the state of the node, once for all viewers. [`mod@heading`], [`mod@needs`] and [`view`] turn it into sentences and rows, without
+//! [`state_cache`] reads the state of the node, once for all viewers. [`heading`], [`issues`] and [`view`] turn it into sentences and rows, without
 //! I/O. Two parts are updated while the page is open: `now`, which shows the processes, and `past`, which shows the history and changes every ten
 //! seconds.
 
 mod backup;
 mod heading;
-pub mod needs;
-pub mod seen;
+pub mod issues;
+pub mod state_cache;
 mod texts;
 mod view;
 
@@ -22,12 +22,12 @@ use axum::routing::get;
 
 use super::Pages;
 use super::chart::Span;
+use super::context::PageContext;
 use super::lang::Lang;
-use super::visit::Visit;
-use heading::{Heading, Hour, heading};
-use needs::{Need, needs, news};
-use seen::Sample;
-use view::{Chart, Happening, Mini, Steps};
+use heading::{Heading, LastHour, build_heading};
+use issues::{Issue, collect_issues, pending_restart_issue};
+use state_cache::Sample;
+use view::{Chart, EventRow, FirstSteps, Tile};
 
 pub(super) fn routes() -> Router<Pages> {
     Router::new().route("/web/", get(show))
@@ -35,58 +35,68 @@ pub(super) fn routes() -> Router<Pages> {
 
 #[derive(Template)]
 #[template(path = "overview.html", blocks = ["now"])]
-struct Overview<'a> {
-    v: &'a Visit,
+struct OverviewPage<'a> {
+    ctx: &'a PageContext,
     t: Lang,
-    head: Heading,
-    needs: Vec<Need>,
-    news: Option<Need>,
+    heading: Heading,
+    issues: Vec<Issue>,
+    pending_restart: Option<Issue>,
     /// Age of the last backup. `None`: unknown, or already on the page.
     backup: Option<String>,
-    steps: Option<Steps>,
-    chosen: Span,
-    past: Arc<str>,
+    first_steps: Option<FirstSteps>,
+    selected_span: Span,
+    history_html: Arc<str>,
 }
 
-/// The part that changes only every ten seconds ([`seen::Sample`]). It is the same for all readers of one language.
+/// The part that changes only every ten seconds ([`state_cache::Sample`]). It is the same for all readers of one language.
 #[derive(Template)]
-#[template(path = "overview/past.html")]
-struct Past<'a> {
-    v: &'a Visit,
+#[template(path = "overview/history.html")]
+struct HistoryPart<'a> {
+    ctx: &'a PageContext,
     t: Lang,
     chart: Chart,
-    minis: Vec<Mini>,
-    happened: Vec<Happening>,
+    tiles: Vec<Tile>,
+    events: Vec<EventRow>,
 }
 
-async fn show(State(pages): State<Pages>, RawQuery(query): RawQuery, headers: HeaderMap, visit: Visit) -> Response {
-    let host = headers.get(header::HOST).and_then(|host| host.to_str().ok()).filter(|_| !visit.look.secure);
-    let (t, chosen) = (visit.t, Span::of(query.as_deref().unwrap_or_default()));
-    let seen = pages.seen.look(&pages, &visit).await;
-    let status = seen.status.as_deref();
-    let nodes = seen.nodes.as_deref();
-    let head = heading(t, status, &Hour::of(&seen.sample), nodes);
-    let past =
-        if head.first { "".into() } else { pages.seen.drawn((t, chosen), &seen.sample, || past(&pages, &visit, chosen, &seen.sample)) };
-    let mut needs = needs(t, status, &seen.sample, nodes);
-    // Leave out the task that the heading already reports.
-    needs.retain(|need| need.text != head.text || need.title != head.title && need.node != 0);
-    let page = Overview {
-        v: &visit,
-        t,
-        needs,
-        news: news(t, status),
-        backup: backup::line(t, &seen.sample).filter(|_| !head.first),
-        steps: head.first.then(|| Steps::new(&pages.config, status, host)),
-        chosen,
-        past,
-        head,
+async fn show(State(pages): State<Pages>, RawQuery(query): RawQuery, headers: HeaderMap, ctx: PageContext) -> Response {
+    let host = headers.get(header::HOST).and_then(|host| host.to_str().ok()).filter(|_| !ctx.request.is_https);
+    let (t, selected_span) = (ctx.t, Span::from_query(query.as_deref().unwrap_or_default()));
+    let state = pages.state_cache.get(&pages, &ctx).await;
+    let status = state.status.as_deref();
+    let nodes = state.nodes.as_deref();
+    let heading = build_heading(t, status, &LastHour::from_sample(&state.sample), nodes);
+    let history_html = if heading.is_first_use {
+        "".into()
+    } else {
+        pages.state_cache.rendered((t, selected_span), &state.sample, || render_history(&pages, &ctx, selected_span, &state.sample))
     };
-    visit.show(&page, &[("now", &|| page.as_now().render()), ("past", &|| Ok(page.past.to_string()))])
+    let mut issues = collect_issues(t, status, &state.sample, nodes);
+    // Leave out the issue that the heading already reports.
+    issues.retain(|issue| issue.text != heading.text || issue.title != heading.title && issue.node != 0);
+    let page = OverviewPage {
+        ctx: &ctx,
+        t,
+        issues,
+        pending_restart: pending_restart_issue(t, status),
+        backup: backup::backup_note(t, &state.sample).filter(|_| !heading.is_first_use),
+        first_steps: heading.is_first_use.then(|| FirstSteps::new(&pages.config, status, host)),
+        selected_span,
+        history_html,
+        heading,
+    };
+    ctx.render(&page, &[("now", &|| page.as_now().render()), ("past", &|| Ok(page.history_html.to_string()))])
 }
 
-fn past(pages: &Pages, v: &Visit, span: Span, sample: &Sample) -> askama::Result<String> {
-    let (t, past) = (v.t, &pages.past);
-    let chart = Chart::new(t, span, past, sample);
-    Past { v, t, minis: view::minis(t, &chart.axis, past, sample, v.node), chart, happened: view::happened(t, sample) }.render()
+fn render_history(pages: &Pages, ctx: &PageContext, span: Span, sample: &Sample) -> askama::Result<String> {
+    let (t, history) = (ctx.t, &pages.history);
+    let chart = Chart::new(t, span, history, sample);
+    HistoryPart {
+        ctx,
+        t,
+        tiles: view::tiles(t, &chart.axis, history, sample, ctx.serving_node),
+        chart,
+        events: view::recent_events(t, sample),
+    }
+    .render()
 }

@@ -2,14 +2,14 @@
 //!
 //! Only for display: no decision depends on them. A sentence that is not in the list stays in English.
 
-use wk_business::erase::HELD;
+use wk_business::erasure_steps::ERASURE_BAN_REASON;
 
 use super::lang::Lang;
 
 /// Sentences in both languages. `{}` is a placeholder for a variable part, which is translated too. The first match is used.
 const PHRASES: &[(&str, &str)] = &[
     ("no answer within {} s", "{} 秒内没有响应"),
-    (HELD, "正在清除"),
+    (ERASURE_BAN_REASON, "正在清除"),
     ("no answer in time", "未及时响应"),
     // From the supervisor: how a process ended, and what happens next.
     ("{}; next try in {} s; crash loop", "{}；{} 秒后重试；反复崩溃"),
@@ -126,34 +126,34 @@ const PHRASES: &[(&str, &str)] = &[
 
 impl Lang {
     /// Translates a sentence of another program, if it is known.
-    pub(crate) fn quoted(self, text: &str) -> String {
-        if self == Self::Chinese { said_anew(PHRASES, text, |hole| self.quoted(hole)) } else { text.to_owned() }
+    pub(crate) fn translate(self, text: &str) -> String {
+        if self == Self::Chinese { translate_phrase(PHRASES, text, |arg| self.translate(arg)) } else { text.to_owned() }
     }
 }
 
-/// Translates a text with the first phrase that matches. `differs` translates the parts for `{}`. A text without a match stays as it is.
-fn said_anew(phrases: &[(&str, &str)], text: &str, differs: impl Fn(&str) -> String) -> String {
-    match phrases.iter().find_map(|(english, chinese)| Some((holes(english, text)?, chinese))) {
-        Some((holes, chinese)) => {
-            let mut holes = holes.into_iter().map(differs);
-            chinese.split("{}").flat_map(|part| [part.to_owned(), holes.next().unwrap_or_default()]).collect()
+/// Translates a text with the first phrase that matches. `translate_arg` translates the parts for `{}`. A text without a match stays as it is.
+fn translate_phrase(phrases: &[(&str, &str)], text: &str, translate_arg: impl Fn(&str) -> String) -> String {
+    match phrases.iter().find_map(|(english, chinese)| Some((match_placeholders(english, text)?, chinese))) {
+        Some((args, chinese)) => {
+            let mut args = args.into_iter().map(translate_arg);
+            chinese.split("{}").flat_map(|part| [part.to_owned(), args.next().unwrap_or_default()]).collect()
         }
         None => text.to_owned(),
     }
 }
 
 /// Returns the parts of `text` that match the `{}` placeholders of `phrase`. `None`: the phrase does not match.
-fn holes<'a>(phrase: &str, text: &'a str) -> Option<Vec<&'a str>> {
+fn match_placeholders<'a>(phrase: &str, text: &'a str) -> Option<Vec<&'a str>> {
     let mut parts = phrase.split("{}");
-    let (mut rest, mut holes) = (text.strip_prefix(parts.next()?)?, Vec::new());
+    let (mut rest, mut args) = (text.strip_prefix(parts.next()?)?, Vec::new());
     let mut parts = parts.peekable();
     while let Some(part) = parts.next() {
         // The last part must be at the end of the text.
-        let (hole, after) = if parts.peek().is_none() { (rest.strip_suffix(part)?, "") } else { rest.split_once(part)? };
-        holes.push(hole);
+        let (arg, after) = if parts.peek().is_none() { (rest.strip_suffix(part)?, "") } else { rest.split_once(part)? };
+        args.push(arg);
         rest = after;
     }
-    rest.is_empty().then_some(holes)
+    rest.is_empty().then_some(args)
 }
 
 #[cfg(test)]
@@ -163,8 +163,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn known_sentences_are_said_anew_and_others_stay() {
-        let zh = |text| Lang::Chinese.quoted(text);
+    fn translates_known_phrases_and_keeps_others() {
+        let zh = |text| Lang::Chinese.translate(text);
         assert_eq!(zh("crash loop: it ended with code 3; the next try comes after 5 minutes"), "反复崩溃：已结束，退出码 3；5 分钟后重试");
         assert_eq!(zh("Send: plugin does not answer in time; 12 messages wait"), "Send：插件没有及时响应；12 条消息等待中");
         assert_eq!(zh("http: Connection refused (os error 111)"), "HTTP：连接被拒绝");
@@ -175,31 +175,31 @@ mod tests {
         for other in ["", "it ended", "a text of a plugin", "无法启动"] {
             assert_eq!(zh(other), other);
         }
-        assert_eq!(Lang::English.quoted("it ended with code 3"), "it ended with code 3");
+        assert_eq!(Lang::English.translate("it ended with code 3"), "it ended with code 3");
     }
 
     #[test]
-    fn a_full_disk_is_known() {
-        for size in [1 << 30, 1 << 40] {
-            let disk = wk_config::Disk { folder: "/srv/im".into(), free: 5 << 20, used: 0, size };
-            let told = Lang::Chinese.quoted(&disk.explain(1 << 30));
-            assert!(told.starts_with("/srv/im 所在磁盘即将写满：剩余 5 MB") && !told.contains("disk has"), "{told}");
+    fn translates_the_full_disk_message() {
+        for total_bytes in [1 << 30, 1 << 40] {
+            let disk_space = wk_config::DiskSpace { folder: "/srv/im".into(), free_bytes: 5 << 20, used_bytes: 0, total_bytes };
+            let translated = Lang::Chinese.translate(&disk_space.full_message(1 << 30));
+            assert!(translated.starts_with("/srv/im 所在磁盘即将写满：剩余 5 MB") && !translated.contains("disk has"), "{translated}");
         }
     }
 
     #[test]
-    fn all_that_a_webhook_answers_is_known() {
-        let moved = SenderError::Moved { status: 302, to: "/login".into() };
-        let answers = [
-            SenderError::Late(std::time::Duration::from_secs(30)),
+    fn translates_all_webhook_errors() {
+        let moved = SenderError::Redirected { status: 302, location: "/login".into() };
+        let errors = [
+            SenderError::Timeout(std::time::Duration::from_secs(30)),
             SenderError::Status(204),
             SenderError::Status(500),
             SenderError::Refused,
-            SenderError::Broken(200),
+            SenderError::TruncatedResponse(200),
             moved,
         ];
-        for text in answers.map(|answer| answer.to_string()) {
-            assert_ne!(Lang::Chinese.quoted(&text), text);
+        for text in errors.map(|err| err.to_string()) {
+            assert_ne!(Lang::Chinese.translate(&text), text);
         }
     }
 }

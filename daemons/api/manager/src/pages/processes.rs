@@ -1,12 +1,12 @@
-//! `/web/processes`: state of each process, the reason, and what to do. The supervisor has all data and carries out all commands (*orders*). These
+//! `/web/processes`: state of each process, the reason, and what to do. The supervisor has all data and carries out all commands. These
 //! files turn its answers into sentences.
 
-mod ask;
+mod dialog;
+mod explanation;
+mod forms;
 mod log;
-mod orders;
 mod roll;
-mod rows;
-mod story;
+mod summary;
 mod texts;
 
 use std::collections::BTreeMap;
@@ -27,333 +27,358 @@ use wk_proto::supervisor::v1::{InstanceStatus, OpsRequest, Snapshot, WhyReply, W
 use wk_types::{Daemon, InstanceName};
 
 use super::chart::{Axis, Span};
-use super::control::{Supervisor, answer, of_table};
+use super::context::{PageContext, cookie};
+use super::control::{Supervisor, call_with_timeout, status_from_table};
 use super::lang::Lang;
-use super::lives::{Life, Pause, lives};
-use super::visit::{Visit, cookie};
+use super::timeline::{Outage, Timeline, build_timelines};
 use super::{Pages, path};
-use ask::Ask;
+use dialog::Dialog;
+use explanation::Explanation;
 use log::LogRow;
-use roll::{Clients, Counted, Roll};
-use rows::Level;
-use story::Story;
+use roll::{ClientCounters, ClientImpact, Roll};
+use summary::Severity;
 
 /// Cookie with the gateway's counters from before an upgrade.
-const COUNTED: &str = "wk_counted";
+const COUNTERS_COOKIE: &str = "wk_counted";
 /// Name of the supervisor's own row.
 const SUPERVISOR: &str = "supervisor";
 
 pub(super) fn routes() -> Router<Pages> {
-    Router::new().route("/web/processes", get(list).post(orders::act)).route("/web/processes/{name}", get(one))
+    Router::new().route("/web/processes", get(show_list).post(forms::handle_action)).route("/web/processes/{name}", get(show_process))
 }
 
 /// Returns whether the page shows a button that kills this process. The button appears only with `demo.kill`, and only for workers, because clients
 /// would notice if another daemon were killed.
-fn may_kill(pages: &Pages, name: &str) -> bool {
-    pages.config.shown.demo_kill && name.parse::<InstanceName>().is_ok_and(|name| matches!(name.daemon, Daemon::Worker(_)))
+fn can_kill(pages: &Pages, name: &str) -> bool {
+    pages.config.monitoring.demo_kill && name.parse::<InstanceName>().is_ok_and(|name| matches!(name.daemon, Daemon::Worker(_)))
 }
 
 /// Reads the current counters of the gateways.
-async fn clients(pages: &Pages, status: &Snapshot) -> Clients {
+async fn read_client_counters(pages: &Pages, status: &Snapshot) -> ClientCounters {
     let metrics = timeout(PAGE_DEADLINE, pages.monitor.metrics()).await.unwrap_or_default();
-    Clients::of(&metrics, status)
+    ClientCounters::from_metrics(&metrics, status)
 }
 
 /// Program that starts the processes of this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Runs {
+enum ProcessManager {
     Supervisor,
     /// There is a supervisor, but it does not answer.
-    Silent,
+    SupervisorDown,
     /// systemd units.
-    Units,
+    Systemd,
 }
 
 /// The last hour of a process as a bar with gaps. Positions and widths are in percent.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Bar {
-    from: String,
+struct UptimeBar {
+    x: String,
     width: String,
-    cuts: Vec<(String, String)>,
+    gaps: Vec<(String, String)>,
 }
 
-impl Bar {
+impl UptimeBar {
     /// `up_ms` is the uptime of a process that was never restarted. It gives the start of the bar if no event does.
-    fn new(life: Option<&Life>, up_ms: Option<u64>, axis: &Axis) -> Self {
-        let since = life.and_then(|life| life.since_ms).or_else(|| up_ms.map(|up_ms| axis.to_ms.saturating_sub_unsigned(up_ms)));
-        let since = since.unwrap_or(i64::MIN).max(axis.from_ms);
-        let pauses = life.map_or(&[][..], |life| &life.pauses);
-        let cut = |pause: &Pause| (axis.at(&pause.from_ms), axis.width(&pause.from_ms, &pause.to_ms.unwrap_or(axis.to_ms)));
-        Self { from: axis.at(&since), width: axis.width(&since, &axis.to_ms), cuts: pauses.iter().map(cut).collect() }
+    fn new(timeline: Option<&Timeline>, up_ms: Option<u64>, axis: &Axis) -> Self {
+        let since_ms =
+            timeline.and_then(|timeline| timeline.since_ms).or_else(|| up_ms.map(|up_ms| axis.to_ms.saturating_sub_unsigned(up_ms)));
+        let since_ms = since_ms.unwrap_or(i64::MIN).max(axis.from_ms);
+        let outages = timeline.map_or(&[][..], |timeline| &timeline.outages);
+        let gap = |outage: &Outage| (axis.position(&outage.from_ms), axis.width(&outage.from_ms, &outage.to_ms.unwrap_or(axis.to_ms)));
+        Self { x: axis.position(&since_ms), width: axis.width(&since_ms, &axis.to_ms), gaps: outages.iter().map(gap).collect() }
     }
 }
 
 /// A row of the table.
-struct Row {
+struct ProcessRow {
     name: String,
-    selected: bool,
-    last: bool,
-    state: (Level, String),
+    is_selected: bool,
+    is_last: bool,
+    state: (Severity, String),
     /// An upgrade would replace it.
-    old: bool,
-    life: Bar,
-    up: String,
+    is_outdated: bool,
+    uptime_bar: UptimeBar,
+    uptime: String,
     /// Number of restarts as in `wkctl status`, without those that an operator requested.
     crashes: u32,
-    busy: String,
+    cpu: String,
     memory: String,
     /// Memory use as a share of the process's limit. Unit: percent.
-    share: Option<u64>,
+    memory_percent: Option<u64>,
 }
 
 /// Details of the selected process.
 #[derive(Default)]
 struct Detail {
     name: String,
-    story: Story,
+    explanation: Explanation,
     /// Number of crashes and the time of the first one, with markup.
     crashes: String,
     /// The processes that it waits for. The last one is the cause.
-    chain: Vec<(String, String)>,
+    dependency_chain: Vec<(String, String)>,
     facts: Vec<(&'static str, String)>,
     log: Vec<LogRow>,
-    held: bool,
-    runs: bool,
-    kill: bool,
+    is_held: bool,
+    is_running: bool,
+    can_kill: bool,
 }
 
-/// Processes of another node. Orders for them need the supervisor of that node.
-struct Elsewhere {
+/// Processes of another node. Commands for them need the supervisor of that node.
+struct RemoteNode {
     node: u32,
-    rows: Vec<(String, Level, String)>,
+    rows: Vec<(String, Severity, String)>,
 }
 
 #[derive(Template)]
 #[template(path = "processes.html", blocks = ["state", "table", "others", "detail"])]
 struct ProcessesPage<'a> {
-    v: &'a Visit,
-    others: Vec<Elsewhere>,
-    runs: Runs,
+    ctx: &'a PageContext,
+    remote_nodes: Vec<RemoteNode>,
+    manager: ProcessManager,
     heading: (String, String),
     status: &'a Snapshot,
-    rows: Vec<Row>,
+    rows: Vec<ProcessRow>,
     /// Running time of the supervisor.
-    up: String,
+    uptime: String,
     detail: Detail,
     /// The reader has selected the process. On a phone, its details then fill the whole page.
-    chosen: bool,
+    has_selection: bool,
     roll: Option<Roll>,
     /// An upgrade would replace at least one process.
-    old: bool,
-    ask: Ask,
+    has_outdated: bool,
+    dialog: Dialog,
 }
 
 impl ProcessesPage<'_> {
-    /// Returns the address of a process.
+    /// Returns the URL of a process.
     #[expect(clippy::unused_self, reason = "templates reach it through the page")]
-    fn at(&self, name: &str) -> String {
+    fn process_url(&self, name: &str) -> String {
         path(&["processes", name])
     }
 }
 
-async fn list(State(pages): State<Pages>, visit: Visit, headers: HeaderMap) -> Response {
-    show(&pages, &visit, &headers, "").await
+async fn show_list(State(pages): State<Pages>, ctx: PageContext, headers: HeaderMap) -> Response {
+    show(&pages, &ctx, &headers, "").await
 }
 
-async fn one(State(pages): State<Pages>, Path(name): Path<String>, visit: Visit, headers: HeaderMap) -> Response {
-    if visit.asked("log") == "1" { log::show(&pages, &visit, &name).await } else { show(&pages, &visit, &headers, &name).await }
+async fn show_process(State(pages): State<Pages>, Path(name): Path<String>, ctx: PageContext, headers: HeaderMap) -> Response {
+    if ctx.query_param("log") == "1" { log::show(&pages, &ctx, &name).await } else { show(&pages, &ctx, &headers, &name).await }
 }
 
-/// Shows the page with one process selected. If `wanted` is empty, the process with the worst problem is selected.
-async fn show(pages: &Pages, visit: &Visit, headers: &HeaderMap, wanted: &str) -> Response {
-    let control = pages.control.of(&visit.operator);
-    let seen = pages.seen.look(pages, visit).await;
+/// Shows the page with one process selected. If `requested` is empty, the process with the worst problem is selected.
+async fn show(pages: &Pages, ctx: &PageContext, headers: &HeaderMap, requested: &str) -> Response {
+    let supervisor = pages.control.client_for(&ctx.operator);
+    let state = pages.state_cache.get(pages, ctx).await;
     // The chart ends at the time of the sample, so the bars change only with the next sample.
-    let (t, axis) = (visit.t, Axis::new(Span::Hour, seen.sample.now_ms));
-    let runs = match &seen.status {
-        _ if !pages.control.is_there() => Runs::Units,
-        Some(_) => Runs::Supervisor,
-        None => Runs::Silent,
+    let (t, axis) = (ctx.t, Axis::new(Span::Hour, state.sample.now_ms));
+    let manager = match &state.status {
+        _ if !pages.control.has_supervisor() => ProcessManager::Systemd,
+        Some(_) => ProcessManager::Supervisor,
+        None => ProcessManager::SupervisorDown,
     };
-    let status = seen.status.or_else(|| of_table(&pages.table.get()).map(Arc::new)).unwrap_or_default();
-    let name = if wanted.is_empty() { rows::worst(&status).map_or("", |one| one.name.as_str()) } else { wanted };
-    let known = name == SUPERVISOR || status.instances.iter().any(|one| one.name == name);
-    let asks = runs == Runs::Supervisor;
-    let rolls = async {
-        if asks && visit.wants("state") {
-            rolls(pages, control.clone(), cookie(headers, &visit.own_cookie(COUNTED)), &status).await
+    let status = state.status.or_else(|| status_from_table(&pages.node_table.get()).map(Arc::new)).unwrap_or_default();
+    let name = if requested.is_empty() { summary::most_relevant(&status).map_or("", |instance| instance.name.as_str()) } else { requested };
+    let exists = name == SUPERVISOR || status.instances.iter().any(|instance| instance.name == name);
+    let has_supervisor = manager == ProcessManager::Supervisor;
+    let load_roll = async {
+        if has_supervisor && ctx.should_render("state") {
+            current_roll(pages, supervisor.clone(), cookie(headers, &ctx.cookie_name(COUNTERS_COOKIE)), &status).await
         } else {
             None
         }
     };
     let detail = async {
-        match asks && known && visit.wants("detail") {
-            true if name == SUPERVISOR => own(visit, &status, control.clone()).await,
+        match has_supervisor && exists && ctx.should_render("detail") {
+            true if name == SUPERVISOR => supervisor_detail(ctx, &status, supervisor.clone()).await,
             true => {
-                let said = pages.seen.reasons(name, seen.asked, reasons(name, control.clone())).await;
-                explained(pages, visit, name, &status, &said)
+                let reply = pages.state_cache.explanations(name, state.fetched_at, fetch_explanation(name, supervisor.clone())).await;
+                process_detail(pages, ctx, name, &status, &reply)
             }
             false => Detail { name: name.to_owned(), ..Detail::default() },
         }
     };
-    let (roll, mut detail) = join(rolls, detail).await;
-    let ask = if asks && visit.wants("") { ask::of(pages, visit, &status, wanted).await } else { Ask::Nothing };
-    let events = &seen.sample.events;
-    let hour = events.get(events.partition_point(|event| event.wall_ms < axis.from_ms)..).unwrap_or_default();
-    let lives = lives(hour);
-    if let Some((since, count)) = lives.get(name).and_then(Life::crashes).filter(|_| detail.story.level == Level::Now) {
-        detail.crashes = t.crashes(count, visit.time(&since));
+    let (roll, mut detail) = join(load_roll, detail).await;
+    let dialog =
+        if has_supervisor && ctx.should_render("") { dialog::from_query(pages, ctx, &status, requested).await } else { Dialog::Closed };
+    let events = &state.sample.events;
+    let recent_events = events.get(events.partition_point(|event| event.wall_ms < axis.from_ms)..).unwrap_or_default();
+    let timelines = build_timelines(recent_events);
+    if let Some((since_ms, count)) =
+        timelines.get(name).and_then(Timeline::crash_streak).filter(|_| detail.explanation.severity == Severity::Critical)
+    {
+        detail.crashes = t.crashes(count, ctx.time_html(&since_ms));
     }
-    let heading = match runs {
-        Runs::Supervisor => rows::heading(t, &status),
-        Runs::Silent => (t.supervisor_away().to_owned(), t.all_go_on().to_owned()),
-        Runs::Units => (t.on_units().to_owned(), t.use_systemctl().to_owned()),
+    let heading = match manager {
+        ProcessManager::Supervisor => summary::heading(t, &status),
+        ProcessManager::SupervisorDown => (t.supervisor_down().to_owned(), t.supervisor_down_help().to_owned()),
+        ProcessManager::Systemd => (t.managed_by_systemd().to_owned(), t.use_systemctl().to_owned()),
     };
     let page = ProcessesPage {
-        v: visit,
-        others: seen.nodes.as_deref().map(|nodes| elsewhere(t, nodes)).unwrap_or_default(),
-        runs,
+        ctx,
+        remote_nodes: state.nodes.as_deref().map(|nodes| remote_nodes(t, nodes)).unwrap_or_default(),
+        manager,
         heading,
-        rows: table(pages, visit, &status, name, &lives, &axis),
-        up: up(t, status.up_ms),
-        chosen: !wanted.is_empty(),
+        rows: table_rows(pages, ctx, &status, name, &timelines, &axis),
+        uptime: format_uptime(t, status.up_ms),
+        has_selection: !requested.is_empty(),
         detail,
         roll,
-        old: !ask::old(&status, true).is_empty(),
-        ask,
+        has_outdated: !dialog::outdated_processes(&status, true).is_empty(),
+        dialog,
         status: &status,
     };
-    let parts: [super::visit::Part<'_>; 4] = [
+    let parts: [super::context::LivePart<'_>; 4] = [
         ("state", &|| page.as_state().render()),
         ("table", &|| page.as_table().render()),
         ("others", &|| page.as_others().render()),
         ("detail", &|| page.as_detail().render()),
     ];
-    let response = visit.show(&page, &parts);
-    if known || name.is_empty() { response } else { visit.missing(response) }
+    let response = ctx.render(&page, &parts);
+    if exists || name.is_empty() { response } else { ctx.with_not_found(response) }
 }
 
 /// Lists the processes of the other nodes, as those nodes report them. Nodes that do not answer are left out.
-fn elsewhere(t: Lang, reply: &NodesReply) -> Vec<Elsewhere> {
-    let is_away = |id: u32| reply.troubles.iter().any(|trouble| trouble.node == id && trouble.kind() == TroubleKind::Away);
-    let others = reply.nodes.iter().filter(|node| node.id != reply.node && !is_away(node.id));
+fn remote_nodes(t: Lang, reply: &NodesReply) -> Vec<RemoteNode> {
+    let is_unreachable = |id: u32| reply.troubles.iter().any(|trouble| trouble.node == id && trouble.kind() == TroubleKind::Away);
+    let remote_nodes = reply.nodes.iter().filter(|node| node.id != reply.node && !is_unreachable(node.id));
     let row = |process: &Instance| {
         let (name, crash_loop) = (process.name.clone(), process.crash_loop);
-        let one = InstanceStatus { name, crash_loop, state: process.state, wanted: true, ..InstanceStatus::default() };
-        let rests = one.state() == RowState::Ready && !matches!(one.name.split('@').next(), Some("cluster" | "gateway" | "api"));
-        let (level, word) = if rests { (Level::Quiet, t.rests().to_owned()) } else { rows::word(t, &one, None) };
-        (one.name, level, word)
+        let instance = InstanceStatus { name, crash_loop, state: process.state, wanted: true, ..InstanceStatus::default() };
+        let is_standby =
+            instance.state() == RowState::Ready && !matches!(instance.name.split('@').next(), Some("cluster" | "gateway" | "api"));
+        let (severity, label) =
+            if is_standby { (Severity::Info, t.standby().to_owned()) } else { summary::state_label(t, &instance, None) };
+        (instance.name, severity, label)
     };
-    others.map(|node| Elsewhere { node: node.id, rows: node.processes.iter().map(row).collect() }).collect()
+    remote_nodes.map(|node| RemoteNode { node: node.id, rows: node.processes.iter().map(row).collect() }).collect()
 }
 
-/// Returns the upgrade to show. `own`: the cookie of an upgrade that this browser has started.
-async fn rolls(pages: &Pages, mut control: Supervisor, own: Option<String>, status: &Snapshot) -> Option<Roll> {
-    let own = own.and_then(|text| roll::read(&text));
+/// Returns the upgrade to show. `own_roll`: the cookie of an upgrade that this browser has started.
+async fn current_roll(pages: &Pages, mut supervisor: Supervisor, own_roll: Option<String>, status: &Snapshot) -> Option<Roll> {
+    let own_roll = own_roll.and_then(|text| roll::decode_cookie(&text));
     // The result of a finished upgrade is only shown in the browser that started it.
-    let ops = if own.is_some() { answer(control.ops(OpsRequest {})).await.ok()?.ops } else { status.ops.clone() };
-    let op = roll::find(&ops, own.map(|(op, _)| op))?;
-    let said = roll::said(control, op.op);
-    match own.filter(|(own, _)| *own == op.op) {
-        None => Some(Roll::new(op, &said.await, status)),
+    let ops = if own_roll.is_some() { call_with_timeout(supervisor.ops(OpsRequest {})).await.ok()?.ops } else { status.ops.clone() };
+    let op = roll::find_roll(&ops, own_roll.map(|(op, _)| op))?;
+    let events = roll::past_events(supervisor, op.op);
+    match own_roll.filter(|(own_roll, _)| *own_roll == op.op) {
+        None => Some(Roll::new(op, &events.await, status)),
         Some((_, before)) => {
-            let (said, now) = join(said, clients(pages, status)).await;
-            let clients = Counted { lost: before.lost(&now), online: now.online };
-            Some(Roll { clients: Some(clients), ..Roll::new(op, &said, status) })
+            let (events, now) = join(events, read_client_counters(pages, status)).await;
+            let clients = ClientImpact { disconnected: before.disconnected_until(&now), online: now.online };
+            Some(Roll { clients: Some(clients), ..Roll::new(op, &events, status) })
         }
     }
 }
 
-fn table(pages: &Pages, visit: &Visit, status: &Snapshot, selected: &str, lives: &BTreeMap<String, Life>, axis: &Axis) -> Vec<Row> {
-    let t = visit.t;
-    let busy = pages.control.busy(&status.instances);
-    let rows = status.instances.iter().zip(busy).enumerate().map(|(at, (one, busy))| {
-        let runs = one.pid != 0 && one.up_ms > 0;
-        let figure = |text: String| if runs { text } else { "–".to_owned() };
-        let life = lives.get(one.name.as_str());
-        let first_ms = Some(one.up_ms).filter(|_| runs && one.generation <= 1);
-        Row {
-            name: one.name.clone(),
-            selected: one.name == selected,
-            last: at + 1 == status.instances.len(),
-            state: rows::word(t, one, rows::next_try(&one.why)),
-            old: !one.pending_restart.is_empty(),
-            life: Bar::new(life, first_ms, axis),
-            up: figure(up(t, one.up_ms)),
-            crashes: one.restarts,
-            busy: figure(rows::percent(busy)),
-            memory: figure(t.bytes(one.memory_bytes)),
-            share: (one.memory_max > 0).then(|| (one.memory_bytes * 100 / one.memory_max).min(100)),
+fn table_rows(
+    pages: &Pages,
+    ctx: &PageContext,
+    status: &Snapshot,
+    selected_name: &str,
+    timelines: &BTreeMap<String, Timeline>,
+    axis: &Axis,
+) -> Vec<ProcessRow> {
+    let t = ctx.t;
+    let cpu = pages.control.cpu_usage(&status.instances);
+    let rows = status.instances.iter().zip(cpu).enumerate().map(|(index, (instance, cpu))| {
+        let is_running = instance.pid != 0 && instance.up_ms > 0;
+        let or_dash = |text: String| if is_running { text } else { "–".to_owned() };
+        let timeline = timelines.get(instance.name.as_str());
+        let first_uptime_ms = Some(instance.up_ms).filter(|_| is_running && instance.generation <= 1);
+        ProcessRow {
+            name: instance.name.clone(),
+            is_selected: instance.name == selected_name,
+            is_last: index + 1 == status.instances.len(),
+            state: summary::state_label(t, instance, summary::parse_backoff_ms(&instance.why)),
+            is_outdated: !instance.pending_restart.is_empty(),
+            uptime_bar: UptimeBar::new(timeline, first_uptime_ms, axis),
+            uptime: or_dash(format_uptime(t, instance.up_ms)),
+            crashes: instance.restarts,
+            cpu: or_dash(summary::format_cpu(cpu)),
+            memory: or_dash(t.bytes(instance.memory_bytes)),
+            memory_percent: (instance.memory_max > 0).then(|| (instance.memory_bytes * 100 / instance.memory_max).min(100)),
         }
     });
     rows.collect()
 }
 
 /// Formats an age for the table. All ages below 10 s get the same text, so that the cell does not change with every update.
-fn up(t: Lang, ms: u64) -> String {
-    if ms < 10_000 { t.below_ten_s().to_owned() } else { t.span(ms) }
+fn format_uptime(t: Lang, ms: u64) -> String {
+    if ms < 10_000 { t.below_ten_s().to_owned() } else { t.duration(ms) }
 }
 
 /// Describes the supervisor itself.
-async fn own(visit: &Visit, status: &Snapshot, control: Supervisor) -> Detail {
-    let t = visit.t;
+async fn supervisor_detail(ctx: &PageContext, status: &Snapshot, supervisor: Supervisor) -> Detail {
+    let t = ctx.t;
     let mut facts =
         vec![("PID", status.supervisor_pid.to_string()), (t.data(), status.data_dir.clone()), (t.limits(), status.containment.clone())];
     if !status.waiting_keys.is_empty() {
-        facts.push((t.waits_for_restart(), t.config_waits(status.waiting_keys.join(", "))));
+        facts.push((t.outdated(), t.config_pending(status.waiting_keys.join(", "))));
     }
     let refused = !status.config_refused.is_empty();
-    let what = if refused { t.refused_file().to_owned() } else { t.ready_for(story::age(t, status.up_ms)) };
-    let story =
-        Story { level: if refused { Level::Soon } else { Level::Well }, what, why: status.config_refused.clone(), ..Story::default() };
+    let summary = if refused { t.config_file_refused().to_owned() } else { t.ready_for(explanation::format_age(t, status.up_ms)) };
+    let explanation = Explanation {
+        severity: if refused { Severity::Warning } else { Severity::Normal },
+        summary,
+        details: status.config_refused.clone(),
+        ..Explanation::default()
+    };
     Detail {
         name: SUPERVISOR.into(),
-        story,
+        explanation,
         facts,
-        log: log::last(control, SUPERVISOR, 8).await.unwrap_or_default(),
-        runs: true,
+        log: log::tail(supervisor, SUPERVISOR, 8).await.unwrap_or_default(),
+        is_running: true,
         ..Detail::default()
     }
 }
 
-async fn reasons(name: &str, mut control: Supervisor) -> WhyReply {
-    answer(control.why(WhyRequest { name: name.to_owned() })).await.unwrap_or_default()
+async fn fetch_explanation(name: &str, mut supervisor: Supervisor) -> WhyReply {
+    call_with_timeout(supervisor.why(WhyRequest { name: name.to_owned() })).await.unwrap_or_default()
 }
 
 /// Collects the details that explain the state of a process.
-fn explained(pages: &Pages, visit: &Visit, name: &str, status: &Snapshot, why: &WhyReply) -> Detail {
-    let one = why.instance.clone().unwrap_or_default();
+fn process_detail(pages: &Pages, ctx: &PageContext, name: &str, status: &Snapshot, reply: &WhyReply) -> Detail {
+    let instance = reply.instance.clone().unwrap_or_default();
     let daemon = name.split('@').next().unwrap_or_default();
     Detail {
         name: name.to_owned(),
-        story: story::tell(visit.t, why, daemon),
+        explanation: explanation::explain(ctx.t, reply, daemon),
         crashes: String::new(),
-        chain: why.chain.iter().skip(1).map(|link| (link.name.clone(), story::of_link(visit.t, link, status))).collect(),
-        facts: facts(visit.t, why, &one),
-        log: why.log_tail.iter().rev().take(8).rev().map(|line| LogRow::of(line)).collect(),
-        held: one.held,
-        runs: one.pid != 0,
-        kill: may_kill(pages, name) && one.pid != 0,
+        dependency_chain: reply
+            .chain
+            .iter()
+            .skip(1)
+            .map(|link| (link.name.clone(), explanation::describe_dependency(ctx.t, link, status)))
+            .collect(),
+        facts: process_facts(ctx.t, reply, &instance),
+        log: reply.log_tail.iter().rev().take(8).rev().map(|line| LogRow::parse(line)).collect(),
+        is_held: instance.held,
+        is_running: instance.pid != 0,
+        can_kill: can_kill(pages, name) && instance.pid != 0,
     }
 }
 
-fn facts(t: Lang, why: &WhyReply, one: &InstanceStatus) -> Vec<(&'static str, String)> {
+fn process_facts(t: Lang, reply: &WhyReply, instance: &InstanceStatus) -> Vec<(&'static str, String)> {
     let mut facts = Vec::new();
-    if let Some(next) = why.next_attempt_ms {
-        let then = why.backoff_ms.first().map(|ms| t.span(*ms)).unwrap_or_default();
-        facts.push((t.next_start(), t.then_after(t.span(next), then)));
+    if let Some(next_ms) = reply.next_attempt_ms {
+        let following = reply.backoff_ms.first().map(|ms| t.duration(*ms)).unwrap_or_default();
+        facts.push((t.next_start(), t.next_start_delays(t.duration(next_ms), following)));
     }
-    if one.pid != 0 {
-        facts.push(("PID", one.pid.to_string()));
+    if instance.pid != 0 {
+        facts.push(("PID", instance.pid.to_string()));
     }
-    if one.fds_max > 0 {
-        facts.push((t.files(), t.of(t.count(one.open_fds.into()), t.count(one.fds_max))));
+    if instance.fds_max > 0 {
+        facts.push((t.open_files(), t.n_of_total(t.count(instance.open_fds.into()), t.count(instance.fds_max))));
     }
-    if !one.means.is_empty() {
-        facts.push((t.works_by(), if one.means_why.is_empty() { one.means.clone() } else { format!("{}: {}", one.means, one.means_why) }));
+    if !instance.means.is_empty() {
+        facts.push((
+            t.mechanism(),
+            if instance.means_why.is_empty() { instance.means.clone() } else { format!("{}: {}", instance.means, instance.means_why) },
+        ));
     }
-    for pending in &one.pending_restart {
-        facts.push((t.waits_for_restart(), if pending == "binary" { t.old_program() } else { t.old_config() }.to_owned()));
+    for pending in &instance.pending_restart {
+        facts.push((t.outdated(), if pending == "binary" { t.outdated_program() } else { t.outdated_config() }.to_owned()));
     }
     facts
 }
@@ -363,11 +388,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_process_has_a_short_bar_before_an_event_tells_of_it() {
+    fn uptime_bar_starts_at_uptime_without_events() {
         let axis = Axis::new(Span::Hour, 7_200_000);
-        let width = |life, up_ms| Bar::new(life, up_ms, &axis).width;
+        let width = |timeline, up_ms| UptimeBar::new(timeline, up_ms, &axis).width;
         assert_eq!((width(None, Some(360_000)), width(None, None)), (axis.width(&6_840_000, &7_200_000), axis.width(&0, &7_200_000)));
-        let life = Life { since_ms: Some(5_400_000), ..Life::default() };
-        assert_eq!(width(Some(&life), Some(5)), axis.width(&5_400_000, &7_200_000), "what is known counts");
+        let timeline = Timeline { since_ms: Some(5_400_000), ..Timeline::default() };
+        assert_eq!(width(Some(&timeline), Some(5)), axis.width(&5_400_000, &7_200_000), "what is known counts");
     }
 }

@@ -1,64 +1,64 @@
 //! Reasons for refused messages, in plain words. Does no I/O.
 
-use wk_telemetry::trace::HOOK;
+use wk_telemetry::trace::BEFORE_SEND_HOOK;
 use wk_types::Reason;
 
 use super::lang::{Lang, texts};
 use super::names;
 
 texts! {
-    refused_no_member(who, place) = "{who} is not a member of {place}", "{who} 不是 {place} 的成员";
-    refused_denied(who, place) = "{who} is on the deny list of {place}", "{who} 在 {place} 的黑名单中";
-    refused_not_allowed(who, place) = "{who} is not on the allow list of {place}", "{who} 不在 {place} 的白名单中";
-    refused_by_rule(who, place) = "a plugin, your hook or the demo does not let {who} write to {place}", "插件、钩子或演示不允许 {who} 向 {place} 发送";
-    refused_by_plugin(plugin, who, place) = "plugin {plugin} does not let {who} write to {place}", "插件 {plugin} 不允许 {who} 向 {place} 发送";
-    refused_by_hook(who, place) = "your hook does not let {who} write to {place}", "钩子不允许 {who} 向 {place} 发送";
-    refused_by_silence(plugin) = "plugin {plugin} does not answer, and its sender may try again", "插件 {plugin} 没有响应，发送者可重试";
-    refused_no_channel(place) = "there is no channel {place}", "没有频道 {place}";
-    refused_bad_id(place) = "{place} is not a valid channel id", "{place} 不是有效的频道 ID";
-    refused_no_messages(place) = "{place} takes no messages", "{place} 不接受消息";
-    refused_banned(place) = "{place} is banned", "{place} 已被封禁";
-    refused_closed(place) = "{place} is closed", "{place} 已解散";
-    refused_muted(who) = "{who} is muted", "{who} 已被禁言";
-    refused_garbled(who) = "what {who} sent cannot be decrypted or read", "{who} 发送的内容无法解密或读取";
-    refused_too_much(who) = "{who} sent too much at once", "{who} 发送过于频繁";
-    refused_no_time(who) = "this node could not take it in time, and {who} was told to send it again", "本节点未能及时处理，已提示 {who} 重新发送";
+    refused_no_member(user, channel) = "{user} is not a member of {channel}", "{user} 不是 {channel} 的成员";
+    refused_denied(user, channel) = "{user} is on the deny list of {channel}", "{user} 在 {channel} 的黑名单中";
+    refused_not_allowed(user, channel) = "{user} is not on the allow list of {channel}", "{user} 不在 {channel} 的白名单中";
+    refused_by_rule(user, channel) = "a plugin, your hook or the demo does not let {user} write to {channel}", "插件、钩子或演示不允许 {user} 向 {channel} 发送";
+    refused_by_plugin(plugin, user, channel) = "plugin {plugin} does not let {user} write to {channel}", "插件 {plugin} 不允许 {user} 向 {channel} 发送";
+    refused_by_hook(user, channel) = "your hook does not let {user} write to {channel}", "钩子不允许 {user} 向 {channel} 发送";
+    refused_plugin_timeout(plugin) = "plugin {plugin} does not answer, and its sender may try again", "插件 {plugin} 没有响应，发送者可重试";
+    refused_no_channel(channel) = "there is no channel {channel}", "没有频道 {channel}";
+    refused_bad_id(channel) = "{channel} is not a valid channel id", "{channel} 不是有效的频道 ID";
+    refused_channel_type(channel) = "{channel} takes no messages", "{channel} 不接受消息";
+    refused_banned(channel) = "{channel} is banned", "{channel} 已被封禁";
+    refused_disbanded(channel) = "{channel} is closed", "{channel} 已解散";
+    refused_muted(user) = "{user} is muted", "{user} 已被禁言";
+    refused_undecodable(user) = "what {user} sent cannot be decrypted or read", "{user} 发送的内容无法解密或读取";
+    refused_rate_limit(user) = "{user} sent too much at once", "{user} 发送过于频繁";
+    refused_timeout(user) = "this node could not take it in time, and {user} was told to send it again", "本节点未能及时处理，已提示 {user} 重新发送";
     refused_other(code) = "reason {code}", "原因 {code}";
-    refused_sender = "its sender", "发送者";
-    refused_place = "its channel", "该频道";
+    unknown_sender = "its sender", "发送者";
+    unknown_channel = "its channel", "该频道";
 }
 
 /// Sender and channel of a message, and who refused it. Empty: unknown.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Whose<'a> {
+pub(crate) struct RefusalContext<'a> {
     pub sender: &'a str,
     pub channel: &'a str,
-    /// Name of a plugin, or [`HOOK`].
-    pub by: &'a str,
+    /// Name of a plugin, or [`BEFORE_SEND_HOOK`].
+    pub refused_by: &'a str,
 }
 
 /// Describes the reason: `ann is not a member of team`.
-pub(super) fn told(t: Lang, reason: Reason, of: Whose<'_>) -> String {
-    let known = |name: &str, other: &str| if name.is_empty() { other.to_owned() } else { names::name(name) };
-    let (who, place) = (known(of.sender, t.refused_sender()), known(of.channel, t.refused_place()));
+pub(super) fn describe_refusal(t: Lang, reason: Reason, context: RefusalContext<'_>) -> String {
+    let name_or = |name: &str, fallback: &str| if name.is_empty() { fallback.to_owned() } else { names::inline_name(name) };
+    let (sender, channel) = (name_or(context.sender, t.unknown_sender()), name_or(context.channel, t.unknown_channel()));
     match reason {
-        _ if of.by == HOOK => t.refused_by_hook(who, place),
-        Reason::SYSTEM_ERROR if !of.by.is_empty() => t.refused_by_silence(names::name(of.by)),
-        _ if !of.by.is_empty() => t.refused_by_plugin(names::name(of.by), who, place),
-        Reason::SUBSCRIBER_NOT_EXIST => t.refused_no_member(who, place),
-        Reason::IN_BLACKLIST => t.refused_denied(who, place),
-        Reason::NOT_IN_WHITELIST => t.refused_not_allowed(who, place),
-        Reason::NOT_ALLOW_SEND => t.refused_by_rule(who, place),
-        Reason::CHANNEL_NOT_EXIST => t.refused_no_channel(place),
-        Reason::CHANNEL_ID_ERROR => t.refused_bad_id(place),
-        Reason::NOT_SUPPORT_CHANNEL_TYPE => t.refused_no_messages(place),
-        Reason::BAN => t.refused_banned(place),
-        Reason::DISBAND => t.refused_closed(place),
-        Reason::SEND_BAN => t.refused_muted(who),
-        Reason::PAYLOAD_DECODE_ERROR => t.refused_garbled(who),
-        Reason::RATE_LIMIT => t.refused_too_much(who),
-        Reason::SYSTEM_ERROR => t.refused_no_time(who),
-        other => t.refused_other(other.0),
+        _ if context.refused_by == BEFORE_SEND_HOOK => t.refused_by_hook(sender, channel),
+        Reason::SYSTEM_ERROR if !context.refused_by.is_empty() => t.refused_plugin_timeout(names::inline_name(context.refused_by)),
+        _ if !context.refused_by.is_empty() => t.refused_by_plugin(names::inline_name(context.refused_by), sender, channel),
+        Reason::SUBSCRIBER_NOT_EXIST => t.refused_no_member(sender, channel),
+        Reason::IN_BLACKLIST => t.refused_denied(sender, channel),
+        Reason::NOT_IN_WHITELIST => t.refused_not_allowed(sender, channel),
+        Reason::NOT_ALLOW_SEND => t.refused_by_rule(sender, channel),
+        Reason::CHANNEL_NOT_EXIST => t.refused_no_channel(channel),
+        Reason::CHANNEL_ID_ERROR => t.refused_bad_id(channel),
+        Reason::NOT_SUPPORT_CHANNEL_TYPE => t.refused_channel_type(channel),
+        Reason::BAN => t.refused_banned(channel),
+        Reason::DISBAND => t.refused_disbanded(channel),
+        Reason::SEND_BAN => t.refused_muted(sender),
+        Reason::PAYLOAD_DECODE_ERROR => t.refused_undecodable(sender),
+        Reason::RATE_LIMIT => t.refused_rate_limit(sender),
+        Reason::SYSTEM_ERROR => t.refused_timeout(sender),
+        fallback => t.refused_other(fallback.0),
     }
 }
 
@@ -67,14 +67,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_names_whom_it_is_about_as_far_as_that_is_known() {
+    fn refusal_names_sender_and_channel_if_known() {
         let t = Lang::English;
-        let of = Whose { sender: "ann", channel: "team", by: "" };
-        let filter = Whose { by: "wk.plugin.wordfilter", ..of };
-        assert_eq!(told(t, Reason::NOT_ALLOW_SEND, filter), "plugin wk.plugin.wordfilter does not let ann write to team");
-        assert_eq!(told(t, Reason::NOT_ALLOW_SEND, Whose { by: HOOK, ..of }), "your hook does not let ann write to team");
-        assert_eq!(told(t, Reason::SUBSCRIBER_NOT_EXIST, of), "ann is not a member of team");
-        assert_eq!(told(t, Reason::SUBSCRIBER_NOT_EXIST, Whose::default()), "its sender is not a member of its channel");
-        assert_eq!(told(t, Reason(77), of), "reason 77");
+        let context = RefusalContext { sender: "ann", channel: "team", refused_by: "" };
+        let by_plugin = RefusalContext { refused_by: "wk.plugin.wordfilter", ..context };
+        assert_eq!(describe_refusal(t, Reason::NOT_ALLOW_SEND, by_plugin), "plugin wk.plugin.wordfilter does not let ann write to team");
+        assert_eq!(
+            describe_refusal(t, Reason::NOT_ALLOW_SEND, RefusalContext { refused_by: BEFORE_SEND_HOOK, ..context }),
+            "your hook does not let ann write to team"
+        );
+        assert_eq!(describe_refusal(t, Reason::SUBSCRIBER_NOT_EXIST, context), "ann is not a member of team");
+        assert_eq!(
+            describe_refusal(t, Reason::SUBSCRIBER_NOT_EXIST, RefusalContext::default()),
+            "its sender is not a member of its channel"
+        );
+        assert_eq!(describe_refusal(t, Reason(77), context), "reason 77");
     }
 }

@@ -3,7 +3,7 @@
 use axum::body::Bytes;
 use axum::extract::{FromRequestParts, Path, State};
 use axum::http::request::Parts;
-use wk_business::channels::{self, ListVerb};
+use wk_business::channels::{self, ListOp};
 use wk_business::conversations;
 use wk_business::dto::{
     AllowRow, Allowlist, ChannelCreate, ChannelDelete, ChannelInfo, Decode, Denylist, ListClear, Readers, Status, SubscriberAdd,
@@ -13,18 +13,18 @@ use wk_business::error::{ApiError, INTERNAL, Problem};
 use wk_proto::cluster::v1::List;
 
 use super::query::{self, Query};
-use super::{Answer, Api, MALFORMED, Raw, not_found, ok, read, read_or_malformed};
+use super::{Api, HandlerResult, MALFORMED, Utf8Body, not_found, ok, parse_body, parse_or_malformed};
 
 /// Decodes a request. An error has the decoder's text after [`MALFORMED`].
-async fn read_prefixed<T: Decode + Send + 'static>(body: &Bytes) -> Result<T, ApiError> {
-    read(body).await.map_err(|err| ApiError::Refused(format!("{MALFORMED}: {err}").into()))
+async fn parse_with_detail<T: Decode + Send + 'static>(body: &Bytes) -> Result<T, ApiError> {
+    parse_body(body).await.map_err(|err| ApiError::Refused(format!("{MALFORMED}: {err}").into()))
 }
 
 /// Creates or overwrites a channel, and adds members.
 #[utoipa::path(post, path = "/channel", tag = "channel", request_body = ChannelCreate,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn create(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    ok(&channels::create(&*api.node, read_prefixed(&body).await?).await?)
+pub(super) async fn create(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    ok(&channels::create(&*api.node, parse_with_detail(&body).await?).await?)
 }
 
 /// Lists the read positions and the online status of a channel's members, page by page.
@@ -37,109 +37,110 @@ pub(super) async fn create(State(api): State<Api>, Raw(body): Raw) -> Answer {
         ("limit" = Option<u32>, Query, description = "Maximum number of members, at most 1,000; default 100", example = 100),
     ),
     responses((status = 200, body = Readers), (status = 400, body = Problem)))]
-pub(super) async fn readers(State(api): State<Api>, query: Query) -> Answer {
-    query.strict(&["channel_id", "channel_type", "login_uid", "after", "limit"])?;
-    let (names, page) = ((query.first("login_uid"), query.first("channel_id")), (query.first("after"), query.strict_number("limit")?));
-    ok(&conversations::readers(&*api.node, names, query.strict_number("channel_type")?, page).await?)
+pub(super) async fn readers(State(api): State<Api>, query: Query) -> HandlerResult {
+    query.check_names(&["channel_id", "channel_type", "login_uid", "after", "limit"])?;
+    let (channel_ids, page) =
+        ((query.first("login_uid"), query.first("channel_id")), (query.first("after"), query.strict_number("limit")?));
+    ok(&conversations::list_readers(&*api.node, channel_ids, query.strict_number("channel_type")?, page).await?)
 }
 
 /// Creates or overwrites the flags of a channel, or of a user (type 1).
 #[utoipa::path(post, path = "/channel/info", tag = "channel", request_body = ChannelInfo,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn info(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    let request = read_or_malformed(&body).await?;
+pub(super) async fn info(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    let request = parse_or_malformed(&body).await?;
     ok(&channels::put_info(&*api.node, request).await?)
 }
 
 /// Disbands a channel; messages and members stay.
 #[utoipa::path(post, path = "/channel/delete", tag = "channel", request_body = ChannelDelete,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn delete(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    ok(&channels::delete(&*api.node, read_prefixed(&body).await?).await?)
+pub(super) async fn delete(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    ok(&channels::delete(&*api.node, parse_with_detail(&body).await?).await?)
 }
 
 /// Adds members; creates the channel when it is missing.
 #[utoipa::path(post, path = "/channel/subscriber_add", tag = "channel", request_body = SubscriberAdd,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn subscriber_add(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    ok(&channels::add_subscribers(&*api.node, read_prefixed(&body).await?).await?)
+pub(super) async fn subscriber_add(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    ok(&channels::add_subscribers(&*api.node, parse_with_detail(&body).await?).await?)
 }
 
 /// Removes members.
 #[utoipa::path(post, path = "/channel/subscriber_remove", tag = "channel", request_body = SubscriberRemove,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn subscriber_remove(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    ok(&channels::remove_subscribers(&*api.node, read_prefixed(&body).await?).await?)
+pub(super) async fn subscriber_remove(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    ok(&channels::remove_subscribers(&*api.node, parse_with_detail(&body).await?).await?)
 }
 
 /// Removes all members.
 #[utoipa::path(post, path = "/channel/subscriber_remove_all", tag = "channel", request_body = ListClear,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn subscriber_remove_all(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    ok(&channels::clear_subscribers(&*api.node, read_prefixed(&body).await?).await?)
+pub(super) async fn subscriber_remove_all(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    ok(&channels::clear_subscribers(&*api.node, parse_with_detail(&body).await?).await?)
 }
 
 /// Replaces the members of a temporary channel (type 8).
 #[utoipa::path(post, path = "/tmpchannel/subscriber_set", tag = "channel", request_body = TemporaryMembers,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn temporary(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    ok(&channels::put_temporary(&*api.node, read_prefixed(&body).await?).await?)
+pub(super) async fn temporary(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    ok(&channels::put_temp_members(&*api.node, parse_with_detail(&body).await?).await?)
 }
 
 /// Adds users to the deny list of a channel, or of a user (type 1).
 #[utoipa::path(post, path = "/channel/blacklist_add", tag = "deny list", request_body = Denylist,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn blacklist_add(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    ok(&channels::denylist(&*api.node, ListVerb::Add, read(&body).await?).await?)
+pub(super) async fn blacklist_add(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    ok(&channels::update_denylist(&*api.node, ListOp::Add, parse_body(&body).await?).await?)
 }
 
 /// Replaces the deny list.
 #[utoipa::path(post, path = "/channel/blacklist_set", tag = "deny list", request_body = Denylist,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn blacklist_set(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    ok(&channels::denylist(&*api.node, ListVerb::Set, read(&body).await?).await?)
+pub(super) async fn blacklist_set(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    ok(&channels::update_denylist(&*api.node, ListOp::Set, parse_body(&body).await?).await?)
 }
 
 /// Removes users from the deny list.
 #[utoipa::path(post, path = "/channel/blacklist_remove", tag = "deny list", request_body = Denylist,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn blacklist_remove(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    ok(&channels::denylist(&*api.node, ListVerb::Remove, read(&body).await?).await?)
+pub(super) async fn blacklist_remove(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    ok(&channels::update_denylist(&*api.node, ListOp::Remove, parse_body(&body).await?).await?)
 }
 
 /// Clears the deny list.
 #[utoipa::path(post, path = "/channel/blacklist_remove_all", tag = "deny list", request_body = ListClear,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn blacklist_remove_all(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    ok(&channels::clear_denylist(&*api.node, read(&body).await?).await?)
+pub(super) async fn blacklist_remove_all(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    ok(&channels::clear_denylist(&*api.node, parse_body(&body).await?).await?)
 }
 
 /// Adds users to the allow list of a channel, or of a user (type 1).
 #[utoipa::path(post, path = "/channel/whitelist_add", tag = "allow list", request_body = Allowlist,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn whitelist_add(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    ok(&channels::allowlist(&*api.node, ListVerb::Add, read(&body).await?).await?)
+pub(super) async fn whitelist_add(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    ok(&channels::update_allowlist(&*api.node, ListOp::Add, parse_body(&body).await?).await?)
 }
 
 /// Replaces the allow list.
 #[utoipa::path(post, path = "/channel/whitelist_set", tag = "allow list", request_body = Allowlist,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn whitelist_set(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    ok(&channels::allowlist(&*api.node, ListVerb::Set, read(&body).await?).await?)
+pub(super) async fn whitelist_set(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    ok(&channels::update_allowlist(&*api.node, ListOp::Set, parse_body(&body).await?).await?)
 }
 
 /// Removes users from the allow list.
 #[utoipa::path(post, path = "/channel/whitelist_remove", tag = "allow list", request_body = Allowlist,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn whitelist_remove(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    ok(&channels::allowlist(&*api.node, ListVerb::Remove, read(&body).await?).await?)
+pub(super) async fn whitelist_remove(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    ok(&channels::update_allowlist(&*api.node, ListOp::Remove, parse_body(&body).await?).await?)
 }
 
 /// Clears the allow list.
 #[utoipa::path(post, path = "/channel/whitelist_remove_all", tag = "allow list", request_body = ListClear,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn whitelist_remove_all(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    ok(&channels::clear_allowlist(&*api.node, read(&body).await?).await?)
+pub(super) async fn whitelist_remove_all(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    ok(&channels::clear_allowlist(&*api.node, parse_body(&body).await?).await?)
 }
 
 /// A channel in a query.
@@ -173,7 +174,7 @@ impl<S: Sync> FromRequestParts<S> for ChannelQuery {
 /// The allow list.
 #[utoipa::path(get, path = "/channel/whitelist", tag = "allow list", params(ChannelQuery),
     responses((status = 200, body = Vec<AllowRow>), (status = 400, body = Problem)))]
-pub(super) async fn whitelist(State(api): State<Api>, query: ChannelQuery) -> Answer {
+pub(super) async fn whitelist(State(api): State<Api>, query: ChannelQuery) -> HandlerResult {
     ok(&channels::read_allowlist(&*api.node, &query.channel_id, query.channel_type).await?)
 }
 
@@ -185,7 +186,7 @@ pub(super) async fn whitelist(State(api): State<Api>, query: ChannelQuery) -> An
         ("list" = String, Path, description = "`subscribers`, `denylist` or `allowlist`", example = "subscribers"),
     ),
     responses((status = 200, body = Vec<String>), (status = 400, body = Problem), (status = 404)))]
-pub(super) async fn members(State(api): State<Api>, Path((id, kind, list)): Path<(String, String, String)>) -> Answer {
+pub(super) async fn members(State(api): State<Api>, Path((id, kind, list)): Path<(String, String, String)>) -> HandlerResult {
     let list = match list.as_str() {
         "subscribers" => List::Subscribers,
         "denylist" => List::Deny,

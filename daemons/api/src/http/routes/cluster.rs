@@ -3,21 +3,21 @@
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse as _;
-use wk_business::cluster::channels::{self, Wanted};
-use wk_business::cluster::{self, Paging, Sources, messages, people};
+use wk_business::cluster::channels::{self, ChannelFilter};
+use wk_business::cluster::{self, Paging, Services, messages, users};
 use wk_business::dto::{
     ChannelLine, ChannelPlace, ChannelReplica, ChannelState, ChannelStates, ClusterInfo, ConversationLine, Counted, DeviceLine, EventSync,
     Listed, LogPage, MessageLine, Migrate, NodeLine, PlacedChannels, SlotLine, SlotReplica, SlotState, Status, SyncedEvents, UserLine,
     WithData, base64,
 };
 use wk_business::error::{ApiError, Problem};
-use wk_business::limits::LISTED_PAGE_MAX;
+use wk_business::limits::LIST_PAGE_SIZE_MAX;
 use wk_proto::cluster::v1 as pb;
 use wk_types::{ChannelKey, ChannelType};
 
-use super::query::{self, Query, number};
-use super::{Answer, Api, Raw, message, ok, read};
-use crate::http::auth::shows_manager_token;
+use super::query::{self, Query, lenient_number};
+use super::{Api, HandlerResult, Utf8Body, message, ok, parse_body};
+use crate::http::auth::has_manager_token;
 
 /// Selects a page of a list.
 #[derive(Debug, utoipa::IntoParams)]
@@ -39,44 +39,44 @@ struct ListQuery {
 }
 
 impl Api {
-    pub(crate) fn sources(&self) -> Sources<'_> {
-        Sources { monitor: &*self.monitor, node: &*self.node, config: &self.config, turns: &self.turns }
+    pub(crate) fn sources(&self) -> Services<'_> {
+        Services { monitor: &*self.monitor, node: &*self.node, config: &self.config, permits: &self.read_permits }
     }
 
     /// Refuses requests about another node.
-    fn ours(&self, node_id: &str) -> Result<(), ApiError> {
-        if self.is_here(number(node_id)) { Ok(()) } else { Err(ApiError::text("node not found")) }
+    fn check_node_id(&self, node_id: &str) -> Result<(), ApiError> {
+        if self.is_local_node(lenient_number(node_id)) { Ok(()) } else { Err(ApiError::bad_request("node not found")) }
     }
 
-    fn page(&self, query: &Query) -> Result<Paging, ApiError> {
-        self.ours(query.first("node_id"))?;
-        let offset = query.large_number("offset_created_at")?.written;
-        Ok(Paging::new(number(query.first("limit")), offset, query.first("pre") == "1"))
+    fn paging(&self, query: &Query) -> Result<Paging, ApiError> {
+        self.check_node_id(query.first("node_id"))?;
+        let offset = query.large_id("offset_created_at")?.literal;
+        Ok(Paging::new(lenient_number(query.first("limit")), offset, query.first("pre") == "1"))
     }
 }
 
 /// All nodes.
 #[utoipa::path(get, path = "/cluster/nodes", tag = "cluster",
     responses((status = 200, body = Counted<NodeLine>), (status = 400, body = Problem)))]
-pub(super) async fn nodes(State(api): State<Api>) -> Answer {
+pub(super) async fn nodes(State(api): State<Api>) -> HandlerResult {
     ok(&Counted { total: 1, data: vec![cluster::node(api.sources()).await?] })
 }
 
 /// This node.
 #[utoipa::path(get, path = "/cluster/node", tag = "cluster", responses((status = 200, body = NodeLine), (status = 400, body = Problem)))]
-pub(super) async fn node(State(api): State<Api>) -> Answer {
+pub(super) async fn node(State(api): State<Api>) -> HandlerResult {
     ok(&cluster::node(api.sources()).await?)
 }
 
 /// All nodes, from the configuration alone.
 #[utoipa::path(get, path = "/cluster/simpleNodes", tag = "cluster", responses((status = 200, body = Counted<NodeLine>)))]
-pub(super) async fn simple_nodes(State(api): State<Api>) -> Answer {
-    ok(&Counted { total: 1, data: vec![cluster::configured(&api.config)] })
+pub(super) async fn simple_nodes(State(api): State<Api>) -> HandlerResult {
+    ok(&Counted { total: 1, data: vec![cluster::node_from_config(&api.config)] })
 }
 
 /// Configuration of the cluster.
 #[utoipa::path(get, path = "/cluster/info", operation_id = "cluster_info", tag = "cluster", responses((status = 200, body = ClusterInfo), (status = 400, body = Problem)))]
-pub(super) async fn info(State(api): State<Api>) -> Answer {
+pub(super) async fn info(State(api): State<Api>) -> HandlerResult {
     ok(&cluster::info(api.sources()).await?)
 }
 
@@ -91,10 +91,10 @@ pub(super) async fn info(State(api): State<Api>) -> Answer {
         ("limit" = u32, Query, description = "Page size, at most 1,000; 0 means 20", example = 20),
     ),
     responses((status = 200, body = LogPage), (status = 400, body = Problem)))]
-pub(super) async fn log(State(api): State<Api>, query: Query) -> Answer {
-    let limit = u32::try_from(api.page(&query)?.limit).unwrap_or(1);
+pub(super) async fn log(State(api): State<Api>, query: Query) -> HandlerResult {
+    let limit = u32::try_from(api.paging(&query)?.limit).unwrap_or(1);
     let slot = (query.first("log_type") == "2").then(|| query.first("slot"));
-    let page = pb::LogRequest { group: 0, before: number(query.first("next")), after: number(query.first("pre")), limit };
+    let page = pb::LogRequest { group: 0, before: lenient_number(query.first("next")), after: lenient_number(query.first("pre")), limit };
     ok(&cluster::log(api.sources(), slot, page).await?)
 }
 
@@ -107,40 +107,40 @@ pub(super) async fn log(State(api): State<Api>, query: Query) -> Answer {
         ListQuery,
     ),
     responses((status = 200, body = PlacedChannels), (status = 400, body = Problem)))]
-pub(super) async fn node_channels(State(api): State<Api>, Path(id): Path<String>, query: Query) -> Answer {
+pub(super) async fn node_channels(State(api): State<Api>, Path(id): Path<String>, query: Query) -> HandlerResult {
     if id.parse() != Ok(api.config.node.0) {
-        return Err(ApiError::text("node not found"));
+        return Err(ApiError::bad_request("node not found"));
     }
-    let page = api.page(&query)?;
-    ok(&channels::of_node(api.sources(), &wanted(&query)?, page).await?)
+    let page = api.paging(&query)?;
+    ok(&channels::list_on_node(api.sources(), &channel_filter(&query)?, page).await?)
 }
 
 /// Slots by number.
 #[utoipa::path(get, path = "/cluster/slots", tag = "cluster",
     params(("ids" = String, Query, description = "Slot numbers, separated by commas", example = "0,1")),
     responses((status = 200, body = Vec<SlotLine>), (status = 400, body = Problem)))]
-pub(super) async fn slots(State(api): State<Api>, query: Query) -> Answer {
+pub(super) async fn slots(State(api): State<Api>, query: Query) -> HandlerResult {
     ok(&cluster::slots(api.sources(), query.first("ids")).await?)
 }
 
 /// All slots.
 #[utoipa::path(get, path = "/cluster/allslot", tag = "cluster",
     responses((status = 200, body = Counted<SlotLine>), (status = 400, body = Problem)))]
-pub(super) async fn all_slots(State(api): State<Api>) -> Answer {
+pub(super) async fn all_slots(State(api): State<Api>) -> HandlerResult {
     ok(&cluster::all_slots(api.sources()).await?)
 }
 
 /// State of the log of a slot.
 #[utoipa::path(get, path = "/cluster/slots/{id}/config", tag = "cluster", params(("id" = u16, Path, description = "Slot", example = 1)),
     responses((status = 200, body = SlotState), (status = 400, body = Problem)))]
-pub(super) async fn slot_state(State(api): State<Api>, Path(id): Path<String>) -> Answer {
+pub(super) async fn slot_state(State(api): State<Api>, Path(id): Path<String>) -> HandlerResult {
     ok(&cluster::slot_state(api.sources(), &id).await?)
 }
 
 /// A slot on all its nodes.
 #[utoipa::path(get, path = "/cluster/slots/{id}/replicas", tag = "cluster", params(("id" = u16, Path, description = "Slot", example = 1)),
     responses((status = 200, body = Vec<SlotReplica>), (status = 400, body = Problem)))]
-pub(super) async fn slot_replicas(State(api): State<Api>, Path(id): Path<String>) -> Answer {
+pub(super) async fn slot_replicas(State(api): State<Api>, Path(id): Path<String>) -> HandlerResult {
     ok(&cluster::slot_replicas(api.sources(), &id).await?)
 }
 
@@ -148,21 +148,21 @@ pub(super) async fn slot_replicas(State(api): State<Api>, Path(id): Path<String>
 #[utoipa::path(get, path = "/cluster/slots/{id}/localReplica", tag = "cluster",
     params(("id" = u16, Path, description = "Slot", example = 1)),
     responses((status = 200, body = SlotReplica), (status = 400, body = Problem)))]
-pub(super) async fn slot_replica(State(api): State<Api>, Path(id): Path<String>) -> Answer {
+pub(super) async fn slot_replica(State(api): State<Api>, Path(id): Path<String>) -> HandlerResult {
     ok(&cluster::slot_replica(api.sources(), &id).await?)
 }
 
 /// Always refused: single slots cannot be moved to another node. Needs the right `slotMigrate`.
 #[utoipa::path(post, path = "/cluster/slots/{id}/migrate", tag = "cluster", params(("id" = u16, Path, description = "Slot", example = 1)),
     request_body = Migrate, responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn migrate_slot(State(api): State<Api>, Path(id): Path<String>, Raw(body): Raw) -> Answer {
-    ok(&cluster::migrate_slot(&api.config, &id, &read(&body).await?)?)
+pub(super) async fn migrate_slot(State(api): State<Api>, Path(id): Path<String>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    ok(&cluster::migrate_slot(&api.config, &id, &parse_body(&body).await?)?)
 }
 
 /// Has no effect: the serving node leads all slots. Needs the right `slotElection`.
 #[utoipa::path(post, path = "/cluster/slots/{id}/election", tag = "cluster", params(("id" = u16, Path, description = "Slot", example = 1)),
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn elect(Path(id): Path<String>) -> Answer {
+pub(super) async fn elect(Path(id): Path<String>) -> HandlerResult {
     ok(&cluster::elect(&id)?)
 }
 
@@ -182,36 +182,36 @@ pub(super) async fn elect(Path(id): Path<String>) -> Answer {
         ("pre" = u8, Query, description = "1: towards newer messages", example = 0),
     ),
     responses((status = 200, body = Counted<MessageLine>), (status = 400, body = Problem)))]
-pub(super) async fn list_messages(State(api): State<Api>, query: Query) -> Answer {
-    api.ours(query.first("node_id"))?;
+pub(super) async fn list_messages(State(api): State<Api>, query: Query) -> HandlerResult {
+    api.check_node_id(query.first("node_id"))?;
     let text = |name: &str| query.first(name).to_owned();
     let channel_type = query::channel_type(query.first("channel_type"));
     let channel = (!text("channel_id").is_empty()).then(|| pb::ChannelRef { id: text("channel_id"), r#type: channel_type.into() });
-    let (id, beside) = (query.large_number("message_id")?, query.large_number("offset_message_id")?);
-    let place = pb::Place { message_id: beside.written, seq: query.strict_number("offset_message_seq")?, channel: None };
-    let is_first = place.message_id == 0 && place.seq == 0;
-    let limit = match query::count(query.first("limit")) {
+    let (id, offset_id) = (query.large_id("message_id")?, query.large_id("offset_message_id")?);
+    let position = pb::Place { message_id: offset_id.literal, seq: query.strict_number("offset_message_seq")?, channel: None };
+    let is_first_page = position.message_id == 0 && position.seq == 0;
+    let limit = match query::lenient_count(query.first("limit")) {
         0 => 20,
-        limit => u32::min(limit, u32::try_from(LISTED_PAGE_MAX).unwrap_or(u32::MAX)),
+        limit => u32::min(limit, u32::try_from(LIST_PAGE_SIZE_MAX).unwrap_or(u32::MAX)),
     };
-    let wanted = pb::SearchRequest {
+    let search = pb::SearchRequest {
         channel,
         from_uid: text("from_uid"),
         client_msg_no: text("client_msg_no"),
         // An unescaped `+` in a query is decoded as a space.
         payload: base64(&query.first("payload").replace(' ', "+"))?,
-        newer: !is_first && query.first("pre") == "1",
-        from: (!is_first).then_some(place),
+        newer: !is_first_page && query.first("pre") == "1",
+        from: (!is_first_page).then_some(position),
         limit,
         ..pb::SearchRequest::default()
     };
-    ok(&messages::search(api.sources(), wanted, id, beside).await?)
+    ok(&messages::search(api.sources(), search, id, offset_id).await?)
 }
 
 /// Like `/message/eventsync`: returns the latest event of each key of a stream message.
 #[utoipa::path(post, path = "/cluster/message/eventsync", tag = "cluster", request_body = EventSync,
     responses((status = 200, body = WithData<SyncedEvents>), (status = 400, body = Problem)))]
-pub(super) async fn events(api: State<Api>, body: Raw) -> Answer {
+pub(super) async fn events(api: State<Api>, body: Utf8Body) -> HandlerResult {
     message::event_sync(api, body).await
 }
 
@@ -227,23 +227,23 @@ pub(super) async fn events(api: State<Api>, body: Raw) -> Answer {
         ListQuery,
     ),
     responses((status = 200, body = Listed<ChannelLine>), (status = 400, body = Problem)))]
-pub(super) async fn list_channels(State(api): State<Api>, query: Query) -> Answer {
-    let page = api.page(&query)?;
-    ok(&channels::list(api.sources(), &wanted(&query)?, page).await?)
+pub(super) async fn list_channels(State(api): State<Api>, query: Query) -> HandlerResult {
+    let page = api.paging(&query)?;
+    ok(&channels::list(api.sources(), &channel_filter(&query)?, page).await?)
 }
 
 /// Reads the filters of a list of channels.
-fn wanted(query: &Query) -> Result<Wanted, ApiError> {
+fn channel_filter(query: &Query) -> Result<ChannelFilter, ApiError> {
     let flag = |name| Some(query.first(name)).filter(|text| !text.is_empty()).map(|text| text == "1");
-    let bounds = |name: &str| {
+    let count_range = |name: &str| {
         Ok::<_, ApiError>((query.strict_option(&format!("{name}_count_gte"))?, query.strict_option(&format!("{name}_count_lte"))?))
     };
-    Ok(Wanted {
+    Ok(ChannelFilter {
         channel_id: query.first("channel_id").to_owned(),
         channel_type: query::channel_type(query.first("channel_type")),
         ban: flag("ban"),
         disband: flag("disband"),
-        counts: [bounds("subscriber")?, bounds("allowlist")?, bounds("denylist")?],
+        count_ranges: [count_range("subscriber")?, count_range("allowlist")?, count_range("denylist")?],
     })
 }
 
@@ -251,9 +251,9 @@ fn wanted(query: &Query) -> Result<Wanted, ApiError> {
 #[utoipa::path(get, path = "/cluster/users", tag = "cluster",
     params(("uid" = String, Query, description = "Empty: all", example = ""), ListQuery),
     responses((status = 200, body = Listed<UserLine>), (status = 400, body = Problem)))]
-pub(super) async fn users(State(api): State<Api>, query: Query) -> Answer {
-    let page = api.page(&query)?;
-    ok(&people::users(api.sources(), query.first("uid"), page).await?)
+pub(super) async fn users(State(api): State<Api>, query: Query) -> HandlerResult {
+    let page = api.paging(&query)?;
+    ok(&users::list_users(api.sources(), query.first("uid"), page).await?)
 }
 
 /// Tokens of users, newest first. They are shown to callers with the manager token only.
@@ -264,9 +264,9 @@ pub(super) async fn users(State(api): State<Api>, query: Query) -> Answer {
         ListQuery,
     ),
     responses((status = 200, body = Listed<DeviceLine>), (status = 400, body = Problem)))]
-pub(super) async fn devices(State(api): State<Api>, headers: HeaderMap, query: Query) -> Answer {
-    let (page, is_open) = (api.page(&query)?, shows_manager_token(&headers, &api.config.manager_token));
-    ok(&people::devices(api.sources(), query.first("uid"), query.strict_option("device_flag")?, page, is_open).await?)
+pub(super) async fn devices(State(api): State<Api>, headers: HeaderMap, query: Query) -> HandlerResult {
+    let (page, show_tokens) = (api.paging(&query)?, has_manager_token(&headers, &api.config.manager_token));
+    ok(&users::list_devices(api.sources(), query.first("uid"), query.strict_option("device_flag")?, page, show_tokens).await?)
 }
 
 /// Conversations of a user, or of all users who have a token.
@@ -278,12 +278,12 @@ pub(super) async fn devices(State(api): State<Api>, headers: HeaderMap, query: Q
         ("node_id" = u64, Query, description = "0: all nodes", example = 0),
     ),
     responses((status = 200, body = Counted<ConversationLine>), (status = 400, body = Problem)))]
-pub(super) async fn conversations(State(api): State<Api>, query: Query) -> Answer {
-    let page = api.page(&query)?;
-    ok(&people::conversations(api.sources(), query.first("uid"), number(query.first("current_page")), page.limit).await?)
+pub(super) async fn conversations(State(api): State<Api>, query: Query) -> HandlerResult {
+    let page = api.paging(&query)?;
+    ok(&users::list_conversations(api.sources(), query.first("uid"), lenient_number(query.first("current_page")), page.limit).await?)
 }
 
-fn channel((id, kind): (String, String)) -> ChannelKey {
+fn channel_key((id, kind): (String, String)) -> ChannelKey {
     ChannelKey::new(id, ChannelType(query::channel_type(&kind)))
 }
 
@@ -294,8 +294,8 @@ fn channel((id, kind): (String, String)) -> ChannelKey {
         ("channel_type" = u8, Path, description = "Type", example = 2),
     ),
     responses((status = 200, body = ChannelPlace), (status = 400, body = Problem)))]
-pub(super) async fn channel_config(State(api): State<Api>, Path(name): Path<(String, String)>) -> Answer {
-    ok(&channels::config(api.sources(), &channel(name)).await?)
+pub(super) async fn channel_config(State(api): State<Api>, Path(name): Path<(String, String)>) -> HandlerResult {
+    ok(&channels::config(api.sources(), &channel_key(name)).await?)
 }
 
 /// A channel on all its nodes.
@@ -305,8 +305,8 @@ pub(super) async fn channel_config(State(api): State<Api>, Path(name): Path<(Str
         ("channel_type" = u8, Path, description = "Type", example = 2),
     ),
     responses((status = 200, body = Vec<ChannelReplica>), (status = 400, body = Problem)))]
-pub(super) async fn channel_replicas(State(api): State<Api>, Path(name): Path<(String, String)>) -> Answer {
-    ok(&channels::replicas(api.sources(), &channel(name)).await?)
+pub(super) async fn channel_replicas(State(api): State<Api>, Path(name): Path<(String, String)>) -> HandlerResult {
+    ok(&channels::replicas(api.sources(), &channel_key(name)).await?)
 }
 
 /// A channel on this node.
@@ -316,15 +316,15 @@ pub(super) async fn channel_replicas(State(api): State<Api>, Path(name): Path<(S
         ("channel_type" = u8, Path, description = "Type", example = 2),
     ),
     responses((status = 200, body = ChannelReplica), (status = 400, body = Problem)))]
-pub(super) async fn channel_replica(State(api): State<Api>, Path(name): Path<(String, String)>) -> Answer {
-    ok(&channels::replica(api.sources(), &channel(name)).await?)
+pub(super) async fn channel_replica(State(api): State<Api>, Path(name): Path<(String, String)>) -> HandlerResult {
+    ok(&channels::replica(api.sources(), &channel_key(name)).await?)
 }
 
 /// States of the logs of channels.
 #[utoipa::path(post, path = "/cluster/channel/status", tag = "cluster", request_body = ChannelStates,
     responses((status = 200, body = Vec<ChannelState>), (status = 400, body = Problem)))]
-pub(super) async fn channel_states(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    ok(&channels::states(api.sources(), read(&body).await?).await?)
+pub(super) async fn channel_states(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    ok(&channels::states(api.sources(), parse_body(&body).await?).await?)
 }
 
 /// Always refused: single channels cannot be moved to another node. Needs the right `clusterchannelMigrate`.
@@ -334,8 +334,8 @@ pub(super) async fn channel_states(State(api): State<Api>, Raw(body): Raw) -> An
         ("channel_type" = u8, Path, description = "Type", example = 2),
     ),
     request_body = Migrate, responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn migrate_channel(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    ok(&cluster::migrate_channel(&api.config, &read(&body).await?)?)
+pub(super) async fn migrate_channel(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    ok(&cluster::migrate_channel(&api.config, &parse_body(&body).await?)?)
 }
 
 /// Has no effect: channels are always running. Needs the right `clusterchannelStart`.
@@ -345,8 +345,8 @@ pub(super) async fn migrate_channel(State(api): State<Api>, Raw(body): Raw) -> A
         ("channel_type" = u8, Path, description = "Type", example = 2),
     ),
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn start_channel() -> Answer {
-    ok(&cluster::run_channel(true)?)
+pub(super) async fn start_channel() -> HandlerResult {
+    ok(&cluster::set_channel_running(true)?)
 }
 
 /// Always refused: a channel cannot be stopped. Ban it instead.
@@ -356,12 +356,12 @@ pub(super) async fn start_channel() -> Answer {
         ("channel_type" = u8, Path, description = "Type", example = 2),
     ),
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn stop_channel() -> Answer {
-    ok(&cluster::run_channel(false)?)
+pub(super) async fn stop_channel() -> HandlerResult {
+    ok(&cluster::set_channel_running(false)?)
 }
 
 /// Answers 200 and nothing else.
 #[utoipa::path(get, path = "/cluster/devtools/checkLogConflict", tag = "cluster", responses((status = 200)))]
-pub(super) async fn check_logs() -> Answer {
+pub(super) async fn check_logs() -> HandlerResult {
     Ok(StatusCode::OK.into_response())
 }

@@ -2,14 +2,14 @@
 
 use axum::extract::{FromRequestParts, State};
 use axum::http::request::Parts;
-use wk_business::connections::{self, Wanted};
+use wk_business::connections::{self, ConnzQuery};
 use wk_business::dto::{ConnectionEnd, ConnectionList, LogSwitches, Status, Switches, Variables};
 use wk_business::error::{ApiError, Problem};
 use wk_business::text::unix_ms;
-use wk_business::variables::variables;
+use wk_business::varz::build;
 
-use super::query::{Query, count, number};
-use super::{Answer, Api, Raw, ok, read};
+use super::query::{Query, lenient_count, lenient_number};
+use super::{Api, HandlerResult, Utf8Body, ok, parse_body};
 
 /// Query of `/connz`.
 #[derive(Debug, utoipa::IntoParams)]
@@ -41,9 +41,9 @@ impl<S: Sync> FromRequestParts<S> for ConnectionQuery {
         Ok(Self {
             uid: query.first("uid").to_owned(),
             sort: query.first("sort").to_owned(),
-            offset: count(query.first("offset")),
-            limit: count(query.first("limit")),
-            node_id: number(query.first("node_id")),
+            offset: lenient_count(query.first("offset")),
+            limit: lenient_count(query.first("limit")),
+            node_id: lenient_number(query.first("node_id")),
         })
     }
 }
@@ -51,26 +51,26 @@ impl<S: Sync> FromRequestParts<S> for ConnectionQuery {
 /// Client connections, sorted and page by page.
 #[utoipa::path(get, path = "/connz", tag = "monitoring", params(ConnectionQuery),
     responses((status = 200, body = ConnectionList), (status = 400, body = Problem)))]
-pub(super) async fn connz(State(api): State<Api>, query: ConnectionQuery) -> Answer {
+pub(super) async fn connz(State(api): State<Api>, query: ConnectionQuery) -> HandlerResult {
     let ConnectionQuery { uid, sort, offset, limit, node_id } = query;
-    if !api.is_here(node_id) {
-        return Err(ApiError::text("节点不存在！"));
+    if !api.is_local_node(node_id) {
+        return Err(ApiError::bad_request("节点不存在！"));
     }
-    ok(&connections::list(&*api.monitor, api.config.node, Wanted { uid, sort, offset, limit }).await?)
+    ok(&connections::list(&*api.monitor, api.config.node, ConnzQuery { uid, sort, offset, limit }).await?)
 }
 
 /// Tells a client that it is kicked and closes its connection after 2 s.
 #[utoipa::path(post, path = "/conn/kick", tag = "monitoring", request_body = ConnectionEnd,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn kick(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    ok(&connections::end(&*api.monitor, api.config.node, read(&body).await?, false).await?)
+pub(super) async fn kick(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    ok(&connections::close(&*api.monitor, api.config.node, parse_body(&body).await?, false).await?)
 }
 
 /// Closes a connection without notifying the client.
 #[utoipa::path(post, path = "/conn/remove", tag = "monitoring", request_body = ConnectionEnd,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn remove(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    ok(&connections::end(&*api.monitor, api.config.node, read(&body).await?, true).await?)
+pub(super) async fn remove(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    ok(&connections::close(&*api.monitor, api.config.node, parse_body(&body).await?, true).await?)
 }
 
 /// Query of `/varz`.
@@ -93,7 +93,7 @@ impl<S: Sync> FromRequestParts<S> for VariableQuery {
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
         let query = Query::from_request_parts(parts, state).await?;
-        let (conn_limit, node_id) = (count(query.first("conn_limit")), number(query.first("node_id")));
+        let (conn_limit, node_id) = (lenient_count(query.first("conn_limit")), lenient_number(query.first("node_id")));
         Ok(Self { show: query.first("show").to_owned(), conn_limit, node_id })
     }
 }
@@ -101,32 +101,32 @@ impl<S: Sync> FromRequestParts<S> for VariableQuery {
 /// Statistics of the node.
 #[utoipa::path(get, path = "/varz", tag = "monitoring", params(VariableQuery),
     responses((status = 200, body = Variables), (status = 400, body = Problem)))]
-pub(super) async fn varz(State(api): State<Api>, query: VariableQuery) -> Answer {
-    if !api.is_here(query.node_id) {
-        return Err(ApiError::text("node not found"));
+pub(super) async fn varz(State(api): State<Api>, query: VariableQuery) -> HandlerResult {
+    if !api.is_local_node(query.node_id) {
+        return Err(ApiError::bad_request("node not found"));
     }
-    let mut found = variables(&api.config, &api.monitor.metrics().await, unix_ms());
+    let mut stats = build(&api.config, &api.monitor.metrics().await, unix_ms());
     if query.show == "conn" {
-        let wanted = Wanted { sort: "inMsgDesc".to_owned(), limit: query.conn_limit, ..Wanted::default() };
-        found.conns = connections::list(&*api.monitor, api.config.node, wanted).await?.connections;
+        let filter = ConnzQuery { sort: "inMsgDesc".to_owned(), limit: query.conn_limit, ..ConnzQuery::default() };
+        stats.conns = connections::list(&*api.monitor, api.config.node, filter).await?.connections;
     }
-    ok(&found)
+    ok(&stats)
 }
 
 /// Shows which features are enabled.
 #[utoipa::path(get, path = "/varz/setting", tag = "monitoring", responses((status = 200, body = Switches)))]
-pub(super) async fn setting(State(api): State<Api>) -> Answer {
-    let shown = &api.config.shown;
+pub(super) async fn setting(State(api): State<Api>) -> HandlerResult {
+    let settings = &api.config.monitoring;
     ok(&Switches {
-        logger: LogSwitches { trace_on: shown.trace_on.into(), loki_on: 0 },
-        prometheus_on: (!shown.prometheus_url.is_empty()).into(),
-        stress_on: shown.stress_on.into(),
+        logger: LogSwitches { trace_on: settings.trace_on.into(), loki_on: 0 },
+        prometheus_on: (!settings.prometheus_url.is_empty()).into(),
+        stress_on: settings.stress_on.into(),
     })
 }
 
 impl Api {
     /// Whether a request is for this node. COMPAT: 0 means this node.
-    pub(super) fn is_here(&self, node_id: u64) -> bool {
+    pub(super) fn is_local_node(&self, node_id: u64) -> bool {
         node_id == 0 || node_id == u64::from(self.config.node.0)
     }
 }

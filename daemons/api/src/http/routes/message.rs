@@ -10,90 +10,94 @@ use wk_business::dto::{
 use wk_business::error::{ApiError, Problem};
 use wk_business::events::append::append;
 use wk_business::events::view;
-use wk_business::sending::{self, SendAnswer};
-use wk_business::{commands, conversations, history, messages};
+use wk_business::sending::{self, SendResponse};
+use wk_business::{conversations, history, message_lookup, offline_commands};
 use wk_types::ChannelType;
 
-use super::body::{Strict, beside};
+use super::body::{StrictJson, parse_offloaded};
 use super::channel::ChannelQuery;
 use super::query::{self, Query};
-use super::{Answer, Api, Raw, ok, read, read_or_malformed};
-use crate::proxy::Number;
+use super::{Api, HandlerResult, Utf8Body, ok, parse_body, parse_or_malformed};
+use crate::proxy::ClientMsgNo;
 
 /// Sends a message to a channel, or a command to a list of users. The status is 200 even if the channel refuses the message.
 #[utoipa::path(post, path = "/message/send", tag = "message", request_body = MessageSend,
     responses((status = 200, body = Sent), (status = 400, body = Problem)))]
-pub(super) async fn send(State(api): State<Api>, number: Option<Extension<Number>>, Raw(body): Raw) -> Answer {
-    match sending::send_numbered(&*api.node, read(&body).await?, number_of(number)).await? {
-        SendAnswer::Channel(sent) => ok(&sent),
-        SendAnswer::Subscribers(status) => ok(&status),
+pub(super) async fn send(State(api): State<Api>, client_msg_no: Option<Extension<ClientMsgNo>>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    match sending::send_idempotent(&*api.node, parse_body(&body).await?, default_client_msg_no(client_msg_no)).await? {
+        SendResponse::Channel(sent) => ok(&sent),
+        SendResponse::Subscribers(status) => ok(&status),
     }
 }
 
 /// Number of members who have read messages of a channel.
 #[utoipa::path(post, path = "/message/readers", operation_id = "count_readers", tag = "message", request_body = CountReaders,
     responses((status = 200, body = CountedReaders), (status = 400, body = Problem)))]
-pub(super) async fn readers(State(api): State<Api>, Strict(request): Strict<CountReaders>) -> Answer {
+pub(super) async fn readers(State(api): State<Api>, StrictJson(request): StrictJson<CountReaders>) -> HandlerResult {
     ok(&conversations::count_readers(&*api.node, request).await?)
 }
 
 /// Sends a person message to each user of a list.
 #[utoipa::path(post, path = "/message/sendbatch", tag = "message", request_body = MessageSendBatch,
     responses((status = 200, body = SentBatch), (status = 400, body = Problem)))]
-pub(super) async fn send_batch(State(api): State<Api>, number: Option<Extension<Number>>, Raw(body): Raw) -> Answer {
-    ok(&sending::send_batch(&*api.node, read(&body).await?, &number_of(number)).await?)
+pub(super) async fn send_batch(
+    State(api): State<Api>,
+    client_msg_no: Option<Extension<ClientMsgNo>>,
+    Utf8Body(body): Utf8Body,
+) -> HandlerResult {
+    ok(&sending::send_batch(&*api.node, parse_body(&body).await?, &default_client_msg_no(client_msg_no)).await?)
 }
 
-/// Returns the client number to use if the request has none. It comes from the node that forwarded the request, or is newly generated.
-fn number_of(passed: Option<Extension<Number>>) -> String {
-    passed.map_or_else(sending::fresh_number, |Extension(Number(number))| number.to_string())
+/// Returns the `client_msg_no` to use if the request has none. It comes from the node that forwarded the request, or is newly generated.
+fn default_client_msg_no(forwarded: Option<Extension<ClientMsgNo>>) -> String {
+    forwarded.map_or_else(sending::new_client_msg_no, |Extension(ClientMsgNo(client_msg_no))| client_msg_no.to_string())
 }
 
 /// Adds an event to a stream message: a word of its text, or its end.
 #[utoipa::path(post, path = "/message/event", tag = "message", request_body = MessageEvent,
     responses((status = 200, body = WithData<TakenEvent>), (status = 400, body = Problem)))]
-pub(super) async fn event(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    ok(&WithData::new(append(&*api.node, beside(&body, MessageEvent::read).await?).await?))
+pub(super) async fn event(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    ok(&WithData::new(append(&*api.node, parse_offloaded(&body, MessageEvent::parse).await?).await?))
 }
 
 /// Latest event of each key of a stream message.
 #[utoipa::path(post, path = "/message/eventsync", tag = "message", request_body = EventSync,
     responses((status = 200, body = WithData<SyncedEvents>), (status = 400, body = Problem)))]
-pub(super) async fn event_sync(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    ok(&WithData::new(view::sync(&*api.node, read(&body).await?).await?))
+pub(super) async fn event_sync(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    ok(&WithData::new(view::sync(&*api.node, parse_body(&body).await?).await?))
 }
 
 /// Messages of a channel, ascending.
 #[utoipa::path(post, path = "/channel/messagesync", tag = "message", request_body = MessageSync,
     responses((status = 200, body = SyncedMessages), (status = 400, body = Problem)))]
-pub(super) async fn sync(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    ok(&history::sync(&*api.node, read(&body).await?).await?)
+pub(super) async fn sync(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    ok(&history::sync(&*api.node, parse_body(&body).await?).await?)
 }
 
 /// Offline commands of a user, oldest first.
 #[utoipa::path(post, path = "/message/sync", tag = "message", request_body = CommandSync,
     responses((status = 200, body = Vec<MessageResp>), (status = 400, body = Problem)))]
-pub(super) async fn sync_commands(State(api): State<Api>, Raw(body): Raw) -> Answer {
+pub(super) async fn sync_commands(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     if api.config.commands_off {
         return ok::<[MessageResp; 0]>(&[]);
     }
-    ok(&commands::sync(&*api.node, &api.turns, read(&body).await?).await?)
+    ok(&offline_commands::sync(&*api.node, &api.read_permits, parse_body(&body).await?).await?)
 }
 
 /// Acknowledges the commands that the client has received from `/message/sync`.
 #[utoipa::path(post, path = "/message/syncack", tag = "message", request_body = CommandSyncAck,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn acknowledge_commands(State(api): State<Api>, Raw(body): Raw) -> Answer {
+pub(super) async fn acknowledge_commands(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     if api.config.commands_off {
         return ok(&Status::OK);
     }
-    ok(&commands::acknowledge(&*api.node, read(&body).await?).await?)
+    ok(&offline_commands::acknowledge(&*api.node, parse_body(&body).await?).await?)
 }
 
 /// Last sequence of a channel.
 #[utoipa::path(get, path = "/channel/max_message_seq", tag = "message", params(ChannelQuery),
     responses((status = 200, body = MaxSeq), (status = 400, body = Problem)))]
-pub(super) async fn max_message_seq(State(api): State<Api>, query: ChannelQuery) -> Answer {
+pub(super) async fn max_message_seq(State(api): State<Api>, query: ChannelQuery) -> HandlerResult {
     let kind = ChannelType(query.channel_type);
     let message_seq = history::max_seq(&*api.node, &query.channel_id, kind, &query.login_uid).await?;
     ok(&MaxSeq { message_seq })
@@ -102,17 +106,17 @@ pub(super) async fn max_message_seq(State(api): State<Api>, query: ChannelQuery)
 /// Messages of a channel, selected by sequence, id or client number. Missing messages are left out.
 #[utoipa::path(post, path = "/messages", tag = "message", request_body = FindMessages,
     responses((status = 200, body = SyncedMessages), (status = 400, body = Problem)))]
-pub(super) async fn find_all(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    let request = read_or_malformed(&body).await?;
-    ok(&messages::find_all(&*api.node, request).await?)
+pub(super) async fn find_all(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    let request = parse_or_malformed(&body).await?;
+    ok(&message_lookup::find_all(&*api.node, request).await?)
 }
 
 /// One message of a channel, by id or client number. If there is none, the body has the status 404.
 #[utoipa::path(post, path = "/message", tag = "message", request_body = FindMessage,
     responses((status = 200, body = FoundMessage), (status = 400, body = Problem)))]
-pub(super) async fn find_one(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    let request = read_or_malformed(&body).await?;
-    found(messages::find_one(&*api.node, request).await?)
+pub(super) async fn find_one(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    let request = parse_or_malformed(&body).await?;
+    message_or_missing(message_lookup::find_one(&*api.node, request).await?)
 }
 
 /// Query of `/message/byclientmsgno`.
@@ -146,19 +150,19 @@ impl<S: Sync> FromRequestParts<S> for NumberQuery {
 /// The newest message with this client number. If there is none, the body has the status 404.
 #[utoipa::path(get, path = "/message/byclientmsgno", tag = "message", params(NumberQuery),
     responses((status = 200, body = FoundMessage), (status = 400, body = Problem)))]
-pub(super) async fn by_number(State(api): State<Api>, query: NumberQuery) -> Answer {
+pub(super) async fn by_number(State(api): State<Api>, query: NumberQuery) -> HandlerResult {
     let kind = ChannelType(query.channel_type);
-    found(messages::by_number(&*api.node, &query.channel_id, kind, &query.client_msg_no).await?)
+    message_or_missing(message_lookup::find_by_client_msg_no(&*api.node, &query.channel_id, kind, &query.client_msg_no).await?)
 }
 
-fn found(message: Option<MessageResp>) -> Answer {
+fn message_or_missing(message: Option<MessageResp>) -> HandlerResult {
     ok(&message.map_or(FoundMessage::Missing(Status::NOT_FOUND), |message| FoundMessage::Message(Box::new(message))))
 }
 
 /// Last message of a channel. If there is none, the body has the status 404.
 #[utoipa::path(get, path = "/channel/last_message", tag = "message", params(ChannelQuery),
     responses((status = 200, body = FoundMessage), (status = 400, body = Problem)))]
-pub(super) async fn last_message(State(api): State<Api>, query: ChannelQuery) -> Answer {
+pub(super) async fn last_message(State(api): State<Api>, query: ChannelQuery) -> HandlerResult {
     let kind = ChannelType(query.channel_type);
-    found(history::last_message(&*api.node, &query.channel_id, kind, &query.login_uid).await?)
+    message_or_missing(history::last_message(&*api.node, &query.channel_id, kind, &query.login_uid).await?)
 }

@@ -8,29 +8,29 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::any;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
-use wk_business::dto::json::member;
+use wk_business::dto::json::raw_member;
 use wk_business::dto::{
     BoundUser, Configured, InstalledPlugin, NamedPlugin, PluginConfig, PluginInfo, PluginSource, Status, UninstalledPlugin, UserPlugin,
 };
 use wk_business::error::{ApiError, Problem};
 use wk_business::plugins::{self, bindings, proxy};
 
-use super::body::Sent;
-use super::query::{Query, number};
-use super::{Answer, Api, Raw, ok, read};
+use super::body::RawBody;
+use super::query::{Query, lenient_number};
+use super::{Api, HandlerResult, Utf8Body, ok, parse_body};
 
 /// Routes of both ports.
-pub(super) fn open() -> OpenApiRouter<Api> {
+pub(super) fn read_routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
         .routes(routes!(list))
         .routes(routes!(bound))
         .route("/plugins/{no}", any(add_slash))
-        .route("/plugins/{no}/", any(ask))
-        .route("/plugins/{no}/{*path}", any(ask))
+        .route("/plugins/{no}/", any(forward_to_plugin))
+        .route("/plugins/{no}/{*path}", any(forward_to_plugin))
 }
 
 /// Routes that change plugins, for operators with the necessary rights.
-pub(super) fn managed() -> OpenApiRouter<Api> {
+pub(super) fn admin_routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
         .routes(routes!(update))
         .routes(routes!(configure))
@@ -45,8 +45,8 @@ pub(super) fn managed() -> OpenApiRouter<Api> {
 }
 
 impl Api {
-    fn on_node(&self, node_id: u64) -> Result<(), ApiError> {
-        if self.is_here(node_id) { Ok(()) } else { Err(ApiError::text("node not found")) }
+    fn require_local_node(&self, node_id: u64) -> Result<(), ApiError> {
+        if self.is_local_node(node_id) { Ok(()) } else { Err(ApiError::bad_request("node not found")) }
     }
 }
 
@@ -57,8 +57,8 @@ impl Api {
         ("node_id" = u64, Query, description = "0: this node", example = 0),
     ),
     responses((status = 200, body = Vec<PluginInfo>), (status = 400, body = Problem)))]
-async fn list(State(api): State<Api>, query: Query) -> Answer {
-    api.on_node(number(query.first("node_id")))?;
+async fn list(State(api): State<Api>, query: Query) -> HandlerResult {
+    api.require_local_node(lenient_number(query.first("node_id")))?;
     ok(&plugins::list(&api.plugins, api.config.node, query.first("type").eq_ignore_ascii_case("ai")).await?)
 }
 
@@ -70,19 +70,19 @@ async fn list(State(api): State<Api>, query: Query) -> Answer {
         ("node_id" = u64, Query, description = "Ignored: all nodes have the same bindings", example = 0),
     ),
     responses((status = 200, body = Vec<BoundUser>), (status = 400, body = Problem)))]
-async fn bound(State(api): State<Api>, query: Query) -> Answer {
+async fn bound(State(api): State<Api>, query: Query) -> HandlerResult {
     ok(&bindings::list(&*api.node, query.first("uid"), query.first("plugin_no")).await?)
 }
 
 /// Lets a plugin answer for a user.
 #[utoipa::path(post, path = "/user/update_plugin_no", tag = "plugins", request_body = UserPlugin,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-async fn update(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    let request: UserPlugin = read(&body).await?;
-    let no = request.plugin_no.clone();
-    let answer = bindings::update(&*api.node, request).await?;
-    plugins::rebound(&api.plugins, &no).await;
-    ok(&answer)
+async fn update(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    let request: UserPlugin = parse_body(&body).await?;
+    let plugin_no = request.plugin_no.clone();
+    let response = bindings::update(&*api.node, request).await?;
+    plugins::notify_bindings_changed(&api.plugins, &plugin_no).await;
+    ok(&response)
 }
 
 /// Redirects to the path with a trailing slash, because the pages of plugins have relative links.
@@ -93,62 +93,62 @@ async fn add_slash(method: Method, uri: Uri) -> Response {
 }
 
 /// Passes a request to a plugin. The first part of the path is the plugin's id, the rest is for the plugin.
-async fn ask(
+async fn forward_to_plugin(
     State(api): State<Api>,
     Path(parts): Path<Vec<(String, String)>>,
     (method, headers, uri): (Method, HeaderMap, Uri),
-    Sent(body): Sent,
+    RawBody(body): RawBody,
 ) -> Response {
     let mut parts = parts.into_iter().map(|(_, part)| part);
-    let (no, path) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+    let (plugin_no, path) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
     let query = Query::parse(uri.query().unwrap_or_default()).into_pairs();
-    let asked = proxy::Asked { no, method, path: format!("/{path}"), headers, query, body };
-    proxy::ask(&api.plugins, asked).await
+    let request = proxy::PluginRequest { plugin_no, method, path: format!("/{path}"), headers, query, body };
+    proxy::forward(&api.plugins, request).await
 }
 
 /// Configures a plugin of this node. Like all changes of plugins, this needs an operator's right.
 #[utoipa::path(post, path = "/pluginconfig/{no}", operation_id = "configure_plugin", tag = "plugins",
     params(("no" = String, Path, description = "Id of the plugin", example = "wk.plugin.ai-example")), request_body = PluginConfig,
     responses((status = 200, body = Configured), (status = 400, body = Problem)))]
-async fn configure(State(api): State<Api>, Path(no): Path<String>, Raw(body): Raw) -> Answer {
-    let request: PluginConfig = read(&body).await?;
+async fn configure(State(api): State<Api>, Path(no): Path<String>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    let request: PluginConfig = parse_body(&body).await?;
     if request.node_id == 0 {
-        return Err(ApiError::text("node_id is required"));
+        return Err(ApiError::bad_request("node_id is required"));
     }
-    api.on_node(request.node_id)?;
-    ok(&plugins::configure(&api.plugins, &no, member(&body, "config")).await?)
+    api.require_local_node(request.node_id)?;
+    ok(&plugins::configure(&api.plugins, &no, raw_member(&body, "config")).await?)
 }
 
 /// Lets a plugin answer for a user, like `/user/update_plugin_no`.
 #[utoipa::path(post, path = "/plugin/bind", operation_id = "bind_plugin", tag = "plugins", request_body = UserPlugin,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-async fn bind(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    rebind(&api, &body, true).await
+async fn bind(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    change_binding(&api, &body, true).await
 }
 
 /// Stops a plugin from answering for a user.
 #[utoipa::path(post, path = "/plugin/unbind", operation_id = "unbind_plugin", tag = "plugins", request_body = UserPlugin,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-async fn unbind(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    rebind(&api, &body, false).await
+async fn unbind(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    change_binding(&api, &body, false).await
 }
 
-async fn rebind(api: &Api, body: &Bytes, add: bool) -> Answer {
-    let request: UserPlugin = read(body).await?;
-    let no = if add { request.plugin_no.clone() } else { String::new() };
-    let answer = bindings::change(&*api.node, request, add).await?;
-    plugins::rebound(&api.plugins, &no).await;
-    ok(&answer)
+async fn change_binding(api: &Api, body: &Bytes, is_bind: bool) -> HandlerResult {
+    let request: UserPlugin = parse_body(body).await?;
+    let plugin_no = if is_bind { request.plugin_no.clone() } else { String::new() };
+    let response = bindings::set_binding(&*api.node, request, is_bind).await?;
+    plugins::notify_bindings_changed(&api.plugins, &plugin_no).await;
+    ok(&response)
 }
 
 /// Deletes a plugin.
 #[utoipa::path(post, path = "/plugin/uninstall", operation_id = "uninstall_plugin", tag = "plugins", request_body = UninstalledPlugin,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-async fn uninstall(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    let request: UninstalledPlugin = read(&body).await?;
-    api.on_node(request.node_id)?;
+async fn uninstall(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    let request: UninstalledPlugin = parse_body(&body).await?;
+    api.require_local_node(request.node_id)?;
     if request.purge > 1 {
-        return Err(ApiError::text("purge: 0 or 1"));
+        return Err(ApiError::bad_request("purge: 0 or 1"));
     }
     ok(&plugins::uninstall(&api.plugins, request.plugin_no, request.purge == 1).await?)
 }
@@ -156,35 +156,35 @@ async fn uninstall(State(api): State<Api>, Raw(body): Raw) -> Answer {
 /// Installs a plugin from a URL.
 #[utoipa::path(post, path = "/plugin/install", operation_id = "install_plugin", tag = "plugins", request_body = PluginSource,
     responses((status = 200, body = InstalledPlugin), (status = 400, body = Problem)))]
-async fn install(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    let request: PluginSource = read(&body).await?;
+async fn install(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    let request: PluginSource = parse_body(&body).await?;
     ok(&plugins::install(&api.plugins, request.url).await?)
 }
 
 /// Ends the process of a plugin and starts it again.
 #[utoipa::path(post, path = "/plugin/restart", operation_id = "restart_plugin", tag = "plugins", request_body = NamedPlugin,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-async fn restart(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    let request: NamedPlugin = read(&body).await?;
-    api.on_node(request.node_id)?;
+async fn restart(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    let request: NamedPlugin = parse_body(&body).await?;
+    api.require_local_node(request.node_id)?;
     ok(&plugins::restart(&api.plugins, request.plugin_no).await?)
 }
 
 /// Starts a plugin that was disabled.
 #[utoipa::path(post, path = "/plugin/enable", operation_id = "enable_plugin", tag = "plugins", request_body = NamedPlugin,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-async fn enable(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    let request: NamedPlugin = read(&body).await?;
-    api.on_node(request.node_id)?;
+async fn enable(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    let request: NamedPlugin = parse_body(&body).await?;
+    api.require_local_node(request.node_id)?;
     ok(&plugins::enable(&api.plugins, request.plugin_no, true).await?)
 }
 
 /// Stops a plugin until it is enabled again.
 #[utoipa::path(post, path = "/plugin/disable", operation_id = "disable_plugin", tag = "plugins", request_body = NamedPlugin,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-async fn disable(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    let request: NamedPlugin = read(&body).await?;
-    api.on_node(request.node_id)?;
+async fn disable(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    let request: NamedPlugin = parse_body(&body).await?;
+    api.require_local_node(request.node_id)?;
     ok(&plugins::enable(&api.plugins, request.plugin_no, false).await?)
 }
 
@@ -196,7 +196,7 @@ async fn disable(State(api): State<Api>, Raw(body): Raw) -> Answer {
         ("node_id" = u64, Query, description = "0: this node", example = 0),
     ),
     responses((status = 200, body = Vec<String>), (status = 400, body = Problem)))]
-async fn log(State(api): State<Api>, query: Query) -> Answer {
-    api.on_node(query.strict_number("node_id")?)?;
+async fn log(State(api): State<Api>, query: Query) -> HandlerResult {
+    api.require_local_node(query.strict_number("node_id")?)?;
     ok(&plugins::log(&api.plugins, query.first("plugin_no"), query.strict_number("lines")?).await?)
 }

@@ -4,8 +4,8 @@
 use axum::extract::FromRequestParts;
 use axum::http::Uri;
 use axum::http::request::Parts;
-use wk_business::dto::AskedId;
-use wk_business::dto::strict::{meant, unknown};
+use wk_business::dto::RequestedId;
+use wk_business::dto::strict::{closest_name, unknown_field_error};
 use wk_business::error::ApiError;
 use wk_business::text;
 
@@ -19,17 +19,17 @@ impl<S: Sync> FromRequestParts<S> for Query {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
-        Self::of(&parts.uri)
+        Self::from_uri(&parts.uri)
     }
 }
 
 impl Query {
     /// Reads the query of a URL.
-    pub(super) fn of(uri: &Uri) -> Result<Self, ApiError> {
+    pub(super) fn from_uri(uri: &Uri) -> Result<Self, ApiError> {
         let query = Self::parse(uri.query().unwrap_or_default());
-        let broken = query.0.iter().any(|(name, value)| text::is_broken(uri.query().unwrap_or_default(), &[name, value]));
-        if broken {
-            Err(ApiError::text("参数不是UTF-8编码！ The address is not UTF-8, perhaps it is GBK: encode it as UTF-8"))
+        let is_invalid_utf8 = query.0.iter().any(|(name, value)| text::has_invalid_utf8(uri.query().unwrap_or_default(), &[name, value]));
+        if is_invalid_utf8 {
+            Err(ApiError::bad_request("参数不是UTF-8编码！ The address is not UTF-8, perhaps it is GBK: encode it as UTF-8"))
         } else {
             Ok(query)
         }
@@ -37,7 +37,7 @@ impl Query {
 
     /// Reads a query without a check of its encoding.
     pub(super) fn parse(text: &str) -> Self {
-        let pairs = text.split('&').filter(|pair| !pair.contains(';') && escapes_are_whole(pair));
+        let pairs = text.split('&').filter(|pair| !pair.contains(';') && has_valid_escapes(pair));
         Self(pairs.flat_map(|pair| form_urlencoded::parse(pair.as_bytes()).into_owned()).collect())
     }
 
@@ -48,13 +48,13 @@ impl Query {
 
     /// Refuses parameters that are misspelled or given twice. For routes that the original does not have. Other unknown ones are ignored, because
     /// gateways and browsers add their own.
-    pub(super) fn strict(&self, known: &[&'static str]) -> Result<(), ApiError> {
-        let refuse = |what: &dyn std::fmt::Display| Err(ApiError::Refused(format!("{MALFORMED}: {what}").into()));
-        let is_misspelled = |name: &&str| !known.contains(name) && meant(name, known.iter().copied()).is_some();
+    pub(super) fn check_names(&self, known: &[&'static str]) -> Result<(), ApiError> {
+        let refuse = |reason: &dyn std::fmt::Display| Err(ApiError::Refused(format!("{MALFORMED}: {reason}").into()));
+        let is_misspelled = |name: &&str| !known.contains(name) && closest_name(name, known.iter().copied()).is_some();
         if let Some(name) = self.names().find(is_misspelled) {
-            return refuse(&unknown(name, known.iter().copied()));
+            return refuse(&unknown_field_error(name, known.iter().copied()));
         }
-        match known.iter().find(|name| self.0.iter().filter(|(given, _)| given == *name).count() > 1) {
+        match known.iter().find(|name| self.0.iter().filter(|(key, _)| key == *name).count() > 1) {
             Some(name) => refuse(&format_args!("{name} is given twice")),
             None => Ok(()),
         }
@@ -69,14 +69,18 @@ impl Query {
     /// Like [`Self::strict_number`], for parameters where 0 and a missing value differ.
     pub(super) fn strict_option<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, ApiError> {
         let text = self.first(name).trim();
-        if text.is_empty() { Ok(None) } else { text.parse().map(Some).map_err(|_| no_number(name, text)) }
+        if text.is_empty() { Ok(None) } else { text.parse().map(Some).map_err(|_| invalid_number(name, text)) }
     }
 
     /// Reads a message id, or another number that programs may have rounded. 0: it is missing.
-    pub(super) fn large_number(&self, name: &str) -> Result<AskedId, ApiError> {
+    pub(super) fn large_id(&self, name: &str) -> Result<RequestedId, ApiError> {
         // An unescaped `+` in a query is decoded as a space.
         let text = self.first(name).trim().replace(' ', "+");
-        if text.is_empty() { Ok(AskedId::default()) } else { AskedId::of_number(&text).ok_or_else(|| no_number(name, &text)) }
+        if text.is_empty() {
+            Ok(RequestedId::default())
+        } else {
+            RequestedId::parse_number(&text).ok_or_else(|| invalid_number(name, &text))
+        }
     }
 
     /// Returns all parameters.
@@ -90,23 +94,23 @@ impl Query {
     }
 }
 
-fn no_number(name: &str, text: &str) -> ApiError {
+fn invalid_number(name: &str, text: &str) -> ApiError {
     ApiError::Refused(format!("{MALFORMED}: {name}: expected a whole number, found {text:?}").into())
 }
 
 /// Whether every `%` is followed by two hexadecimal digits.
-fn escapes_are_whole(text: &str) -> bool {
+fn has_valid_escapes(text: &str) -> bool {
     text.split('%').skip(1).all(|rest| matches!(rest.as_bytes(), [a, b, ..] if a.is_ascii_hexdigit() && b.is_ascii_hexdigit()))
 }
 
 /// Reads a number in a query. COMPAT: an invalid one is 0.
-pub(super) fn number<T: std::str::FromStr + Default>(text: &str) -> T {
+pub(super) fn lenient_number<T: std::str::FromStr + Default>(text: &str) -> T {
     text.trim().parse().unwrap_or_default()
 }
 
 /// Reads a number of entries in a query. COMPAT: a number that is too large becomes `u32::MAX`.
-pub(super) fn count(text: &str) -> u32 {
-    u32::try_from(number::<u64>(text)).unwrap_or(u32::MAX)
+pub(super) fn lenient_count(text: &str) -> u32 {
+    u32::try_from(lenient_number::<u64>(text)).unwrap_or(u32::MAX)
 }
 
 /// Reads a channel type in a path or query. COMPAT: anything except digits is 0, and a number that is too large is 255.
@@ -122,14 +126,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_value_counts() {
+    fn first_of_repeated_values_wins() {
         let query = Query::parse("channel_id=a&channel_id=b&Channel_ID=c&&=x&empty&login_uid=");
         assert_eq!((query.first("channel_id"), query.first("Channel_ID")), ("a", "c"));
         assert_eq!((query.first("empty"), query.first("login_uid"), query.first("absent")), ("", "", ""));
     }
 
     #[test]
-    fn values_are_decoded_or_absent() {
+    fn undecodable_pairs_are_ignored() {
         let id = |text: &str| Query::parse(text).first("id").to_owned();
         assert_eq!(id("id=a%20b+c%2Fd%3f%E7%BE%A4"), "a b c/d?群");
         assert_eq!(id("%69d=a=b?c"), "a=b?c");
@@ -140,8 +144,8 @@ mod tests {
     }
 
     #[test]
-    fn channel_types_are_numbers_or_0() {
-        for (text, number) in [
+    fn channel_type_saturates_or_defaults_to_0() {
+        for (text, expected) in [
             ("2", 2),
             ("02", 2),
             ("255", 255),
@@ -154,7 +158,7 @@ mod tests {
             (" 2", 0),
             ("2.0", 0),
         ] {
-            assert_eq!(channel_type(text), number, "{text}");
+            assert_eq!(channel_type(text), expected, "{text}");
         }
     }
 }

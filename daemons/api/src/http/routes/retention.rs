@@ -5,28 +5,28 @@ use wk_business::dto::{ChannelLimits, ChannelRetention, ClearMessages, DeleteMes
 use wk_business::error::Problem;
 use wk_business::retention;
 
-use super::body::Strict;
+use super::body::StrictJson;
 use super::query::Query;
-use super::{Answer, Api, ok};
+use super::{Api, HandlerResult, ok};
 
 /// Deletes messages of a channel, selected by sequence, id or client number.
 #[utoipa::path(post, path = "/messages/delete", operation_id = "delete_messages", tag = "message", request_body = DeleteMessages,
     responses((status = 200, body = DeletedMessages), (status = 400, body = Problem)))]
-pub(super) async fn delete(State(api): State<Api>, Strict(request): Strict<DeleteMessages>) -> Answer {
+pub(super) async fn delete(State(api): State<Api>, StrictJson(request): StrictJson<DeleteMessages>) -> HandlerResult {
     ok(&retention::delete(&*api.node, request).await?)
 }
 
 /// Deletes the oldest messages of a channel, up to a sequence or a time, or all of them.
 #[utoipa::path(post, path = "/channel/messages/clear", tag = "message", request_body = ClearMessages,
     responses((status = 200, body = DeletedMessages), (status = 400, body = Problem)))]
-pub(super) async fn clear(State(api): State<Api>, Strict(request): Strict<ClearMessages>) -> Answer {
+pub(super) async fn clear(State(api): State<Api>, StrictJson(request): StrictJson<ClearMessages>) -> HandlerResult {
     ok(&retention::clear(&*api.node, request).await?)
 }
 
 /// Sets the retention limits of a channel. They override the configuration.
 #[utoipa::path(post, path = "/channel/retention", tag = "channel", request_body = ChannelRetention,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn set(State(api): State<Api>, Strict(request): Strict<ChannelRetention>) -> Answer {
+pub(super) async fn set(State(api): State<Api>, StrictJson(request): StrictJson<ChannelRetention>) -> HandlerResult {
     ok(&retention::set(&*api.node, request).await?)
 }
 
@@ -38,8 +38,8 @@ pub(super) async fn set(State(api): State<Api>, Strict(request): Strict<ChannelR
         ("login_uid" = String, Query, description = "One of the two people of a person channel", example = "u1"),
     ),
     responses((status = 200, body = ChannelLimits), (status = 400, body = Problem)))]
-pub(super) async fn limits(State(api): State<Api>, query: Query) -> Answer {
-    query.strict(&["channel_id", "channel_type", "login_uid"])?;
-    let names = (query.first("login_uid"), query.first("channel_id"));
-    ok(&retention::limits(&*api.node, &*api.monitor, names, query.strict_number("channel_type")?).await?)
+pub(super) async fn limits(State(api): State<Api>, query: Query) -> HandlerResult {
+    query.check_names(&["channel_id", "channel_type", "login_uid"])?;
+    let channel_ids = (query.first("login_uid"), query.first("channel_id"));
+    ok(&retention::get_limits(&*api.node, &*api.monitor, channel_ids, query.strict_number("channel_type")?).await?)
 }

@@ -7,13 +7,13 @@ use axum::response::Response;
 use serde::Serialize;
 use tokio::time::timeout;
 use wk_business::dto::{Addresses, BatchAddresses, MigrationState};
-use wk_business::error::{ApiError, Problem, json};
+use wk_business::error::{ApiError, Problem, json_response};
 use wk_business::node::{NodeError, gather};
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::Table;
 
 use super::query::Query;
-use super::{Answer, Api, Raw, ok, read_or_malformed};
+use super::{Api, HandlerResult, Utf8Body, ok, parse_or_malformed};
 use crate::http::status::{Readiness, readiness};
 use crate::limits::{HEALTH_DEADLINE, READY_DEADLINE};
 
@@ -33,17 +33,17 @@ pub(super) async fn health(State(api): State<Api>) -> Response {
     let row = pb::RowKey { table: pb::Table::System.into(), id: "health".into(), sub: 0 };
     let query = pb::Query { of: Some(pb::query::Of::Row(row)) };
     let message = match timeout(HEALTH_DEADLINE, api.node.lookup(vec![query])).await {
-        Ok(Ok(answers)) => match answers.first().and_then(|answer| answer.error.as_ref()) {
-            Some(error) => cluster_trouble(error.code()),
-            None => return json(StatusCode::OK, &Health { status: "ok", message: None }),
+        Ok(Ok(results)) => match results.first().and_then(|result| result.error.as_ref()) {
+            Some(error) => cluster_error_text(error.code()),
+            None => return json_response(StatusCode::OK, &Health { status: "ok", message: None }),
         },
-        Ok(Err(NodeError::Cluster(err))) => cluster_trouble(err.code()),
+        Ok(Err(NodeError::Cluster(err))) => cluster_error_text(err.code()),
         Ok(Err(_)) | Err(_) => "slot not ready",
     };
-    json(StatusCode::INTERNAL_SERVER_ERROR, &Health { status: "error", message: Some(message) })
+    json_response(StatusCode::INTERNAL_SERVER_ERROR, &Health { status: "error", message: Some(message) })
 }
 
-fn cluster_trouble(code: pb::Code) -> &'static str {
+fn cluster_error_text(code: pb::Code) -> &'static str {
     match code {
         pb::Code::NoLeader | pb::Code::NotLeader => "slot leader not found",
         _ => "slot not ready",
@@ -53,7 +53,7 @@ fn cluster_trouble(code: pb::Code) -> &'static str {
 /// Whether this process is alive.
 #[utoipa::path(get, path = "/healthz", tag = "system", responses((status = 200, body = Health)))]
 pub(super) async fn healthz() -> Response {
-    json(StatusCode::OK, &Health { status: "ok", message: None })
+    json_response(StatusCode::OK, &Health { status: "ok", message: None })
 }
 
 /// Whether this node accepts clients and requests, and which components block it. A nearly full disk is reported, but the node stays ready, because
@@ -61,30 +61,30 @@ pub(super) async fn healthz() -> Response {
 #[utoipa::path(get, path = "/readyz", tag = "system", responses((status = 200, body = Readiness), (status = 503, body = Readiness)))]
 pub(super) async fn readyz(State(api): State<Api>) -> Response {
     let table = api.table.get();
-    ready(readiness(api.gate.phase(), &table), &table).await
+    readiness_response(readiness(api.gate.phase(), &table), &table).await
 }
 
 /// Builds the answer, with the problems of this node's cluster daemon.
-pub(super) async fn ready(mut readiness: Readiness, table: &Table) -> Response {
+pub(super) async fn readiness_response(mut readiness: Readiness, table: &Table) -> Response {
     if readiness.status == "ready"
-        && let Ok(Some(lack)) = timeout(READY_DEADLINE, gather::lack(table)).await
+        && let Ok(Some(problem)) = timeout(READY_DEADLINE, gather::cluster_problem(table)).await
     {
-        readiness = Readiness::without(lack);
+        readiness = Readiness::from_problem(problem);
     }
-    json(if readiness.status == "ready" { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, &readiness)
+    json_response(if readiness.status == "ready" { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, &readiness)
 }
 
 /// State of the migration from an older version. The answer is constant, because this server has no such migration.
 #[utoipa::path(get, path = "/migrate/result", tag = "system", responses((status = 200, body = MigrationState)))]
-pub(super) async fn migrate_result() -> Answer {
+pub(super) async fn migrate_result() -> HandlerResult {
     // COMPAT: answer of the original when no migration was configured.
     ok(&MigrationState { status: "running", step: "", last_err: None, try_count: 0 })
 }
 
 /// Builds a short answer for unauthenticated callers. It names no processes, and does not query them.
-pub(super) fn ready_in_short(readiness: &Readiness) -> Response {
+pub(super) fn brief_readiness(readiness: &Readiness) -> Response {
     let code = if readiness.status == "ready" { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    json(code, &Readiness { status: readiness.status, blocking: Vec::new() })
+    json_response(code, &Readiness { status: readiness.status, blocking: Vec::new() })
 }
 
 /// Query of `/route` and `/route/batch`.
@@ -107,7 +107,7 @@ impl<S: Sync> FromRequestParts<S> for Intranet {
 
 impl Intranet {
     /// Whether addresses for the internal network are requested.
-    pub(super) fn inside(&self) -> bool {
+    pub(super) fn is_requested(&self) -> bool {
         self.intranet == 1
     }
 }
@@ -115,25 +115,25 @@ impl Intranet {
 impl Api {
     pub(super) fn addresses(&self, query: &Intranet) -> Addresses {
         let config = &self.config;
-        if query.inside() {
+        if query.is_requested() {
             return Addresses { tcp_addr: config.intranet_tcp_addr.clone(), ..Addresses::default() };
         }
-        let [tcp_addr, ws_addr, wss_addr, tls_addr] = config.for_clients();
+        let [tcp_addr, ws_addr, wss_addr, tls_addr] = config.client_addrs();
         Addresses { tcp_addr, ws_addr, wss_addr, tls_addr }
     }
 }
 
 /// Addresses of this node for clients.
 #[utoipa::path(get, path = "/route", tag = "system", params(Intranet), responses((status = 200, body = Addresses)))]
-pub(super) async fn route(State(api): State<Api>, query: Intranet) -> Answer {
+pub(super) async fn route(State(api): State<Api>, query: Intranet) -> HandlerResult {
     ok(&api.addresses(&query))
 }
 
 /// Addresses for a list of users. The answer has a single element, which lists all the users.
 #[utoipa::path(post, path = "/route/batch", tag = "system", params(Intranet), request_body(content = Vec<String>, example = json!(["u1", "u2"])),
     responses((status = 200, body = Vec<BatchAddresses>), (status = 400, body = Problem)))]
-pub(super) async fn route_batch(State(api): State<Api>, query: Intranet, Raw(body): Raw) -> Answer {
-    let uids: Vec<String> = read_or_malformed(&body).await?;
+pub(super) async fn route_batch(State(api): State<Api>, query: Intranet, Utf8Body(body): Utf8Body) -> HandlerResult {
+    let uids: Vec<String> = parse_or_malformed(&body).await?;
     let Addresses { tcp_addr, ws_addr, wss_addr, tls_addr } = api.addresses(&query);
     ok(&[BatchAddresses { tcp_addr, ws_addr, wss_addr, tls_addr, uids }])
 }

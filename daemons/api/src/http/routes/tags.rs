@@ -5,12 +5,12 @@ use wk_business::dto::{Status, TagInfo, TagLine, TagRemove};
 use wk_business::error::{ApiError, Problem};
 use wk_business::tags;
 
-use super::query::{Query, channel_type, number};
-use super::{Answer, Api, Raw, ok, read};
+use super::query::{Query, channel_type, lenient_number};
+use super::{Api, HandlerResult, Utf8Body, ok, parse_body};
 
 /// Returns the channel that a query names, by its tag key or by its id.
-fn named(query: &Query) -> Option<wk_types::ChannelKey> {
-    tags::named(query.first("tag_key"), query.first("channel_id"), channel_type(query.first("channel_type")))
+fn requested_channel(query: &Query) -> Option<wk_types::ChannelKey> {
+    tags::resolve_channel(query.first("tag_key"), query.first("channel_id"), channel_type(query.first("channel_type")))
 }
 
 /// Cached receivers of a channel. Only channels with recent messages have them.
@@ -21,8 +21,8 @@ fn named(query: &Query) -> Option<wk_types::ChannelKey> {
         ("channel_type" = u8, Query, description = "Type", example = 2),
     ),
     responses((status = 200, body = TagInfo), (status = 400, body = Problem)))]
-pub(super) async fn tag(State(api): State<Api>, query: Query) -> Answer {
-    ok(&tags::one(&*api.monitor, api.config.node, named(&query)).await?)
+pub(super) async fn tag(State(api): State<Api>, query: Query) -> HandlerResult {
+    ok(&tags::get(&*api.monitor, api.config.node, requested_channel(&query)).await?)
 }
 
 /// Cached receivers of one channel, or of up to 1,000 channels.
@@ -34,9 +34,9 @@ pub(super) async fn tag(State(api): State<Api>, query: Query) -> Answer {
         ("node_id" = u64, Query, description = "0: all nodes", example = 0),
     ),
     responses((status = 200, body = Vec<TagLine>), (status = 400, body = Problem)))]
-pub(super) async fn list(State(api): State<Api>, query: Query) -> Answer {
-    here(&api, number(query.first("node_id")))?;
-    let channel = named(&query);
+pub(super) async fn list(State(api): State<Api>, query: Query) -> HandlerResult {
+    require_local_node(&api, lenient_number(query.first("node_id")))?;
+    let channel = requested_channel(&query);
     if channel.is_none() && !query.first("tag_key").is_empty() {
         return ok(&Vec::<TagLine>::new());
     }
@@ -46,12 +46,12 @@ pub(super) async fn list(State(api): State<Api>, query: Query) -> Answer {
 /// Drops the cached receivers of a channel. They are loaded again for its next message.
 #[utoipa::path(post, path = "/tag/remove", operation_id = "remove_tag", tag = "monitoring", request_body = TagRemove,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn remove(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    let request: TagRemove = read(&body).await?;
-    here(&api, request.node_id)?;
+pub(super) async fn remove(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    let request: TagRemove = parse_body(&body).await?;
+    require_local_node(&api, request.node_id)?;
     ok(&tags::remove(&*api.monitor, &request).await?)
 }
 
-fn here(api: &Api, node_id: u64) -> Result<(), ApiError> {
-    if api.is_here(node_id) { Ok(()) } else { Err(ApiError::text("node not found")) }
+fn require_local_node(api: &Api, node_id: u64) -> Result<(), ApiError> {
+    if api.is_local_node(node_id) { Ok(()) } else { Err(ApiError::bad_request("node not found")) }
 }

@@ -13,13 +13,13 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::watch;
 use tower::ServiceExt as _;
-use wk_business::config::Shown;
+use wk_business::config::MonitoringSettings;
 use wk_business::error::Problem;
 use wk_business::node::NodeError;
-use wk_business::node::waiting_events::Outcome;
-use wk_link::item::{Body as _, ChannelSend, EditNotice, Event, Refused, Sendack};
-use wk_link::record::{Message, Stored, encode_message, encode_row};
-use wk_manager::pages::sentences;
+use wk_business::node::pending_events::EventOutcome;
+use wk_link::item::{Body as _, ChannelSend, EditNotice, Event, EventRefusal, Sendack};
+use wk_link::record::{Message, StoredMessage, encode_message, encode_row};
+use wk_manager::pages::action_text;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::worker::v1 as worker;
 use wk_rpc::Table;
@@ -27,33 +27,33 @@ use wk_types::{Bucket, Reason};
 
 use super::*;
 
-mod changes;
 mod channels;
 mod clients;
 mod cluster;
 mod conversations;
 mod demo;
-mod described;
+mod docs;
+mod edits;
 mod events;
-mod fewest_rights;
-mod inside;
+mod forwarded;
+mod internal_api;
+mod least_privilege;
+mod message_pages;
 mod messages;
-mod messages_pages;
 mod monitor;
-mod pages;
-mod passed;
+mod openapi;
 mod plugins;
 mod requests;
 mod retention;
 mod tags;
 mod threads;
+mod user_pages;
 mod users;
-mod users_pages;
-mod web;
+mod web_sessions;
 
 /// A fake backend, which records its calls.
 #[derive(Default)]
-struct Fake {
+struct FakeNode {
     commands: Mutex<Vec<(&'static str, String, Vec<pb::Command>)>>,
     rows: Mutex<HashMap<(String, u32), Vec<u8>>>,
     sent: Mutex<Vec<Bytes>>,
@@ -61,53 +61,53 @@ struct Fake {
     quits: Mutex<Vec<worker::QuitRequest>>,
     /// Channel, sender, key and payload.
     events: Mutex<Vec<(String, String, String, String)>>,
-    ids: AtomicI64,
-    fails: AtomicBool,
+    last_message_id: AtomicI64,
+    should_fail: AtomicBool,
     /// The cluster does not answer: messages fail, and queries hang.
-    is_silent: AtomicBool,
+    is_unresponsive: AtomicBool,
     /// Time that sending a message takes.
-    takes: Mutex<Duration>,
+    send_delay: Mutex<Duration>,
     /// Function that the next read of messages runs before it answers.
-    computes: Mutex<Option<Box<dyn FnOnce() + Send>>>,
+    on_next_read: Mutex<Option<Box<dyn FnOnce() + Send>>>,
     /// Edits that were asked for.
     edits: Mutex<Vec<pb::EditRequest>>,
     /// Channel, id, sequence and version of messages whose edit was announced.
-    announced: Mutex<Vec<(String, i64, u64, u32)>>,
+    announced_edits: Mutex<Vec<(String, i64, u64, u32)>>,
     /// Content epoch, which changes when a backup is restored.
     content_epoch: AtomicU64,
     /// Number of reloads of the system accounts that the channel workers were asked for.
     reloads: AtomicI64,
     /// Time at which the members of all lists were added. Unit: ms since 1970.
-    written_ms: AtomicI64,
+    members_added_ms: AtomicI64,
 }
 
-impl Fake {
-    fn check(&self) -> Result<(), NodeError> {
-        if self.fails.load(Ordering::Relaxed) { Err(NodeError::SendDeadline) } else { Ok(()) }
+impl FakeNode {
+    fn fail_if_set(&self) -> Result<(), NodeError> {
+        if self.should_fail.load(Ordering::Relaxed) { Err(NodeError::SendDeadline) } else { Ok(()) }
     }
 }
 
 #[tonic::async_trait]
-impl Node for Fake {
+impl Node for FakeNode {
     async fn lookup(&self, queries: Vec<pb::Query>) -> Result<Vec<pb::Answer>, NodeError> {
-        self.check()?;
-        if self.is_silent.load(Ordering::Relaxed) {
+        self.fail_if_set()?;
+        if self.is_unresponsive.load(Ordering::Relaxed) {
             std::future::pending::<()>().await;
         }
         let rows = self.rows.lock();
-        let answer = |query: pb::Query| match query.of {
+        let resolve = |query: pb::Query| match query.of {
             Some(pb::query::Of::Row(key)) => pb::Answer { value: rows.get(&(key.id, key.sub)).cloned(), ..Default::default() },
             Some(pb::query::Of::LastSeq(_)) => pb::Answer { number: 2, ..Default::default() },
             _ => pb::Answer::default(),
         };
-        Ok(queries.into_iter().map(answer).collect())
+        Ok(queries.into_iter().map(resolve).collect())
     }
 
     async fn read(&self, request: pb::ReadRequest) -> Result<pb::ReadReply, NodeError> {
-        self.check()?;
-        let computes = self.computes.lock().take();
-        if let Some(compute) = computes {
-            compute();
+        self.fail_if_set()?;
+        let on_next_read = self.on_next_read.lock().take();
+        if let Some(callback) = on_next_read {
+            callback();
         }
         if request.channel.unwrap_or_default().id == "empty" {
             return Ok(pb::ReadReply::default());
@@ -125,16 +125,16 @@ impl Node for Fake {
             stream_no: "",
             payload: b"hi",
         };
-        Stored::encode_from_row(&mut records, 2, &encode_row(9, &encode_message(&message)));
+        StoredMessage::encode_from_row(&mut records, 2, &encode_row(9, &encode_message(&message)));
         Ok(pb::ReadReply { count: 1, records: records.to_vec().into(), last_seq: 2 })
     }
 
     async fn find(&self, request: pb::FindRequest) -> Result<pb::FindReply, NodeError> {
-        self.check()?;
-        messages::find(&request)
+        self.fail_if_set()?;
+        messages::fake_find(&request)
     }
 
-    fn features(&self) -> u32 {
+    fn feature_level(&self) -> u32 {
         wk_types::features::NEWEST
     }
 
@@ -143,30 +143,30 @@ impl Node for Fake {
     }
 
     async fn edit(&self, request: pb::EditRequest) -> Result<pb::EditReply, NodeError> {
-        self.check()?;
-        let reply = changes::edit(&request);
+        self.fail_if_set()?;
+        let reply = edits::fake_edit(&request);
         self.edits.lock().push(request);
         Ok(reply)
     }
 
-    fn announce_edit(&self, x: &EditNotice<'_>) {
-        self.announced.lock().push((x.channel_id.into(), x.message_id, x.message_seq, x.version));
+    fn announce_edit(&self, notice: &EditNotice<'_>) {
+        self.announced_edits.lock().push((notice.channel_id.into(), notice.message_id, notice.message_seq, notice.version));
     }
 
-    async fn edited(&self, request: pb::EditedRequest) -> Result<pb::EditedReply, NodeError> {
-        self.check()?;
-        Ok(changes::edited(&request))
+    async fn edited_messages(&self, request: pb::EditedRequest) -> Result<pb::EditedReply, NodeError> {
+        self.fail_if_set()?;
+        Ok(edits::fake_edited(&request))
     }
 
     fn announce_deletion(&self, _: &pb::ChannelRef) {}
 
     async fn delete_messages(&self, request: pb::FindRequest) -> Result<u64, NodeError> {
-        self.check()?;
+        self.fail_if_set()?;
         Ok((request.seqs.len() + request.message_ids.len() + request.client_msg_nos.len()) as u64)
     }
 
     async fn clear_messages(&self, request: pb::ClearRequest) -> Result<u64, NodeError> {
-        self.check()?;
+        self.fail_if_set()?;
         Ok(match request.before {
             Some(pb::clear_request::Before::Seq(seq)) => seq,
             Some(pb::clear_request::Before::Second(second)) => second.cast_unsigned(),
@@ -175,11 +175,11 @@ impl Node for Fake {
     }
 
     async fn scan(&self, request: pb::ScanRequest) -> Result<pb::ScanReply, NodeError> {
-        self.check()?;
+        self.fail_if_set()?;
         if request.list.as_ref().is_some_and(|list| list.list() == pb::List::Plugins) {
-            return Ok(plugins::scan(&self.commands.lock(), &request));
+            return Ok(plugins::fake_scan(&self.commands.lock(), &request));
         }
-        let updated_at_ms = self.written_ms.load(Ordering::Relaxed).max(1500);
+        let updated_at_ms = self.members_added_ms.load(Ordering::Relaxed).max(1500);
         let member = |uid: &str| pb::Member { uid: uid.into(), created_at_ms: 0, updated_at_ms };
         // Two pages of one member each.
         Ok(if request.after.is_empty() {
@@ -189,30 +189,30 @@ impl Node for Fake {
         })
     }
 
-    async fn news(&self, _: pb::NewsRequest) -> Result<pb::NewsReply, NodeError> {
-        self.check()?;
+    async fn changed_conversations(&self, _: pb::NewsRequest) -> Result<pb::NewsReply, NodeError> {
+        self.fail_if_set()?;
         Ok(pb::NewsReply::default())
     }
 
     async fn readers(&self, request: pb::ReadersRequest) -> Result<pb::ReadersReply, NodeError> {
-        self.check()?;
-        let others = if request.without.is_empty() { 3 } else { 2 };
-        let one = |message_seq| pb::ReadBy { message_seq, read: 1, unread: others - 1 };
-        Ok(pb::ReadersReply { messages: request.message_seqs.into_iter().filter(|seq| *seq <= 2).map(one).collect() })
+        self.fail_if_set()?;
+        let members = if request.without.is_empty() { 3 } else { 2 };
+        let read_by = |message_seq| pb::ReadBy { message_seq, read: 1, unread: members - 1 };
+        Ok(pb::ReadersReply { messages: request.message_seqs.into_iter().filter(|seq| *seq <= 2).map(read_by).collect() })
     }
 
     async fn conversations(&self, _: &str, _: Option<pb::ChannelRef>, _: u32) -> Result<pb::ConversationsReply, NodeError> {
-        self.check()?;
+        self.fail_if_set()?;
         Ok(pb::ConversationsReply::default())
     }
 
-    async fn recent(&self, channels: Vec<pb::HeadOf>, _: u32) -> Result<Vec<pb::Recent>, NodeError> {
-        self.check()?;
+    async fn recent_messages(&self, channels: Vec<pb::HeadOf>, _: u32) -> Result<Vec<pb::Recent>, NodeError> {
+        self.fail_if_set()?;
         Ok(channels.iter().map(|_| pb::Recent::default()).collect())
     }
 
     async fn propose(&self, commands: Vec<pb::Command>) -> Result<(), NodeError> {
-        self.check()?;
+        self.fail_if_set()?;
         for command in &commands {
             if let Some(pb::command::Change::Put(pb::PutRow { key: Some(key), value })) = &command.change {
                 self.rows.lock().insert((key.id.clone(), key.sub), value.clone());
@@ -223,54 +223,54 @@ impl Node for Fake {
     }
 
     async fn set_token(&self, request: worker::SetTokenRequest) -> Result<u32, NodeError> {
-        self.check()?;
+        self.fail_if_set()?;
         let status = if request.uid == "banned" { 19 } else { 200 };
         self.tokens.lock().push(request);
         Ok(status)
     }
 
-    async fn quit(&self, request: worker::QuitRequest) -> Result<(), NodeError> {
-        self.check()?;
+    async fn sign_out(&self, request: worker::QuitRequest) -> Result<(), NodeError> {
+        self.fail_if_set()?;
         self.quits.lock().push(request);
         Ok(())
     }
 
-    async fn online(&self, _: Vec<String>) -> Result<Vec<worker::OnlineConn>, NodeError> {
-        self.check()?;
+    async fn online_conns(&self, _: Vec<String>) -> Result<Vec<worker::OnlineConn>, NodeError> {
+        self.fail_if_set()?;
         let conn = |uid: &str, flag| worker::OnlineConn { uid: uid.into(), device_flag: flag, device_level: 1, conn: 1 };
         Ok(vec![conn("u2", 0), conn("u1", 1), conn("u1", 2)])
     }
 
     async fn change_user(&self, uid: &str, commands: Vec<pb::Command>) -> Result<(), NodeError> {
-        self.check()?;
+        self.fail_if_set()?;
         self.commands.lock().push(("user", uid.to_owned(), commands));
         Ok(())
     }
 
     async fn change_channel(&self, routing_id: &str, commands: Vec<pb::Command>) -> Result<(), NodeError> {
-        self.check()?;
+        self.fail_if_set()?;
         self.commands.lock().push(("channel", routing_id.to_owned(), commands));
         Ok(())
     }
 
     async fn reload_system_uids(&self) -> Result<(), NodeError> {
-        self.check()?;
+        self.fail_if_set()?;
         self.reloads.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
-    fn takes_events(&self) -> bool {
-        !self.fails.load(Ordering::Relaxed)
+    fn supports_events(&self) -> bool {
+        !self.should_fail.load(Ordering::Relaxed)
     }
 
-    async fn event(&self, event: Event<'_>) -> Result<Outcome, NodeError> {
+    async fn send_event(&self, event: Event<'_>) -> Result<EventOutcome, NodeError> {
         self.events.lock().push((event.channel_id.into(), event.from_uid.into(), event.key.into(), event.payload.into()));
-        let refused = (event.kind == "refused").then_some(Refused::Closed);
-        Ok(Outcome { refused, seq: 4, status: "open".into(), id: event.id.into(), from_uid: "bot".into() })
+        let refused = (event.kind == "refused").then_some(EventRefusal::KeyClosed);
+        Ok(EventOutcome { refusal: refused, seq: 4, status: "open".into(), id: event.id.into(), from_uid: "bot".into() })
     }
 
-    async fn events(&self, pb::EventsRequest { of: streams, .. }: pb::EventsRequest) -> Result<Vec<pb::Events>, NodeError> {
-        self.check()?;
+    async fn stored_events(&self, pb::EventsRequest { of: streams, .. }: pb::EventsRequest) -> Result<Vec<pb::Events>, NodeError> {
+        self.fail_if_set()?;
         Ok(vec![pb::Events::default(); streams.len()])
     }
 
@@ -278,32 +278,32 @@ impl Node for Fake {
         Vec::new()
     }
 
-    async fn message_id(&self) -> Result<i64, NodeError> {
-        Ok(self.ids.fetch_add(1, Ordering::Relaxed) + 1)
+    async fn next_message_id(&self) -> Result<i64, NodeError> {
+        Ok(self.last_message_id.fetch_add(1, Ordering::Relaxed) + 1)
     }
 
     async fn send(&self, bucket: Bucket, message_id: i64, body: Bytes) -> Result<Sendack, NodeError> {
-        self.check()?;
-        if self.is_silent.load(Ordering::Relaxed) {
-            return Err(NodeError::Unexplained);
+        self.fail_if_set()?;
+        if self.is_unresponsive.load(Ordering::Relaxed) {
+            return Err(NodeError::SendFailedLegacy);
         }
         let item = ChannelSend::decode(&body).unwrap();
         assert_eq!(bucket, wk_types::ChannelKey::new(item.channel_id, item.channel_type).bucket());
         assert!(item.conn.is_none() && item.system_device && item.message.message_id == message_id);
-        // Message 9 is already stored with this client number.
+        // Message 9 is already stored with this `client_msg_no`.
         let stored_id = if item.message.client_msg_no == "twice" { 9 } else { message_id };
         let reason = if item.message.payload.windows(4).any(|part| part == b"spam") { Reason::NOT_ALLOW_SEND } else { Reason::SUCCESS };
         self.sent.lock().push(body);
-        let takes = *self.takes.lock();
-        if !takes.is_zero() {
-            tokio::time::sleep(takes).await;
+        let send_delay = *self.send_delay.lock();
+        if !send_delay.is_zero() {
+            tokio::time::sleep(send_delay).await;
         }
         Ok(Sendack { message_id, stored_id, message_seq: 1, reason })
     }
 }
 
-struct Server {
-    fake: Arc<Fake>,
+struct TestServer {
+    fake: Arc<FakeNode>,
     api: Api,
     router: Router,
 }
@@ -315,95 +315,95 @@ impl DerefMut for Api {
     }
 }
 
-fn server(config: Config) -> Server {
-    server_on(config, Threads::default())
+fn test_server(config: Config) -> TestServer {
+    test_server_on(config, ThreadPool::default())
 }
 
-fn server_on(config: Config, threads: Threads) -> Server {
-    let fake = Arc::new(Fake::default());
+fn test_server_on(config: Config, threads: ThreadPool) -> TestServer {
+    let fake = Arc::new(FakeNode::default());
     let registry = Metrics::new();
     let api = Api::from(Shared {
         node: Arc::clone(&fake) as Arc<dyn Node>,
-        monitor: Arc::new(monitor::Node::default()),
+        monitor: Arc::new(monitor::FakeMonitor::default()),
         config: Arc::new(config),
-        gate: Gate::default(),
+        gate: AdmissionGate::default(),
         table: TableWatch::from_channel(watch::channel(Arc::new(Table::default())).1),
         metrics: ApiMetrics::new(&registry),
         registry,
-        me: "api@0".parse().unwrap(),
-        bounds: before::Bounds::default(),
+        instance: "api@0".parse().unwrap(),
+        request_limits: layers::RequestLimits::default(),
         threads,
-        turns: Turns::new(ApiMetrics::new(&Metrics::new()).conversations_cut),
+        read_permits: ReadPermits::new(ApiMetrics::new(&Metrics::new()).conversations_truncated),
         plugins: PluginHost::new(TableWatch::from_channel(watch::channel(Arc::new(Table::default())).1)),
         webhooks: EndpointService::default(),
-        sign_in: Arc::new(SignIn::open(&operators(), sentences::in_english)),
-        past: Past::default(),
-        erasures: Erasures::of(Path::new("/nowhere")),
-        pulls: None,
+        sign_in: Arc::new(Authenticator::open(&config_with_operators(), action_text::in_english)),
+        history: History::default(),
+        erasures: Erasures::open(Path::new("/nowhere")),
+        reader_pulls: None,
     });
     api.gate.open();
-    Server { fake, router: business(api.clone()), api }
+    TestServer { fake, router: checked_business_router(api.clone()), api }
 }
 
 /// The routes, with a check of every answer against the OpenAPI document.
-fn business(api: Api) -> Router {
-    super::business(api).layer(middleware::from_fn(described::check))
+fn checked_business_router(api: Api) -> Router {
+    super::business_router(api).layer(middleware::from_fn(openapi::validate_response))
 }
 
-fn manager(api: Api, runtime: &Path) -> Router {
-    super::manager(api, runtime).layer(middleware::from_fn(described::check))
+fn checked_manager_router(api: Api, runtime_dir: &Path) -> Router {
+    super::manager_router(api, runtime_dir).layer(middleware::from_fn(openapi::validate_response))
 }
 
 /// Configuration with two operators, without a data folder.
-fn operators() -> wk_config::Config {
+fn config_with_operators() -> wk_config::Config {
     let users = ["ann:pwd:*", "guest:guest:[*:r]"].map(wk_config::Secret::new).to_vec();
     let auth = wk_config::Auth { users, ..wk_config::Auth::default() };
     let jwt = wk_config::Jwt { secret: wk_config::Secret::new("key"), ..wk_config::Jwt::default() };
     wk_config::Config { auth, jwt, data_dir: "/nowhere".into(), ..wk_config::Config::default() }
 }
 
-fn config() -> Config {
+fn test_config() -> Config {
     Config {
         tcp_addr: "1.2.3.4:5100".into(),
         ws_addr: "ws://1.2.3.4:5200".into(),
         intranet_tcp_addr: "10.0.0.1:5100".into(),
-        shown: Shown { tag_expire: Duration::from_secs(20 * 60), ..Shown::default() },
+        monitoring: MonitoringSettings { tag_expire: Duration::from_secs(20 * 60), ..MonitoringSettings::default() },
         ..Config::default()
     }
 }
 
-impl Server {
+impl TestServer {
     async fn call(&self, request: Request) -> Response {
         self.router.clone().oneshot(request).await.unwrap()
     }
 
     /// Returns (status, body) of a request.
-    async fn ask(&self, method: Method, path: &str, body: &str) -> (u16, String) {
+    async fn request(&self, method: Method, path: &str, body: &str) -> (u16, String) {
         let request = Request::builder().method(method).uri(path).body(Body::from(body.to_owned())).unwrap();
-        text(self.call(request).await).await
+        status_and_body(self.call(request).await).await
     }
 
     async fn post(&self, path: &str, body: &str) -> (u16, String) {
-        self.ask(Method::POST, path, body).await
+        self.request(Method::POST, path, body).await
     }
 
     async fn get(&self, path: &str) -> (u16, String) {
-        self.ask(Method::GET, path, "").await
+        self.request(Method::GET, path, "").await
     }
 }
 
-async fn text(response: Response) -> (u16, String) {
+async fn status_and_body(response: Response) -> (u16, String) {
     let status = response.status().as_u16();
     let bytes = axum::body::to_bytes(response.into_body(), 16 << 20).await.unwrap();
     (status, String::from_utf8_lossy(&bytes).into_owned())
 }
 
 fn refusal(text: &str) -> (u16, String) {
-    (400, problem(text, 400))
+    (400, problem_json(text, 400))
 }
 
-fn problem(text: &str, status: u16) -> String {
+fn problem_json(text: &str, status: u16) -> String {
     serde_json::to_string(&Problem::new(text, status)).unwrap()
 }
 
-const OK: &str = r#"{"status":200}"#;
+const OK_BODY: &str = r#"{"status":200}"#;

@@ -16,7 +16,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn records() -> Vec<(&'static str, Bytes)> {
+fn sample_records() -> Vec<(&'static str, Bytes)> {
     let stored = StoredMembership::new(Some(log_id(3, 4)), membership());
     vec![
         ("blank", entry_encode(&entry(EntryPayload::Blank))),
@@ -31,12 +31,12 @@ fn records() -> Vec<(&'static str, Bytes)> {
 #[test]
 fn encodes_the_golden_records() {
     let golden = include_str!("../../testdata/raft/v1/records.txt");
-    let lines: Vec<String> = records().iter().map(|(name, record)| format!("{name} {}", hex(record))).collect();
+    let lines: Vec<String> = sample_records().iter().map(|(name, record)| format!("{name} {}", hex(record))).collect();
     assert_eq!(golden.lines().collect::<Vec<_>>(), lines);
 }
 
 #[test]
-fn decodes_what_it_encodes() {
+fn records_round_trip() {
     for payload in [EntryPayload::Blank, EntryPayload::Normal(Command(Bytes::from_static(b"hi"))), EntryPayload::Membership(membership())] {
         let entry = entry(payload);
         assert_eq!(entry_decode(7, entry_encode(&entry)), Some(entry));
@@ -50,20 +50,20 @@ fn decodes_what_it_encodes() {
 proptest! {
     /// Unknown bytes never cause a panic, and a shortened or extended record is never accepted.
     #[test]
-    fn broken_bytes_are_refused(bytes in proptest::collection::vec(any::<u8>(), 0..64), cut in 0_usize..64) {
+    fn rejects_malformed_records(bytes in proptest::collection::vec(any::<u8>(), 0..64), truncate_at in 0_usize..64) {
         let bytes = Bytes::from(bytes);
         drop((entry_decode(0, bytes.clone()), vote_decode(bytes.clone()), log_id_decode(bytes.clone()), applied_decode(bytes)));
-        for (name, record) in records() {
-            let short = record.slice(..cut.min(record.len() - 1));
-            let taken = match name {
-                "vote" => vote_decode(short).is_some(),
-                "log_id" => log_id_decode(short).is_some(),
-                "applied" => applied_decode(short).is_some(),
+        for (name, record) in sample_records() {
+            let truncated = record.slice(..truncate_at.min(record.len() - 1));
+            let is_accepted = match name {
+                "vote" => vote_decode(truncated).is_some(),
+                "log_id" => log_id_decode(truncated).is_some(),
+                "applied" => applied_decode(truncated).is_some(),
                 // A command takes the whole rest of the value, so any length is valid.
                 "command" => false,
-                _ => entry_decode(0, short).is_some(),
+                _ => entry_decode(0, truncated).is_some(),
             };
-            prop_assert!(!taken, "{name} cut to {cut}");
+            prop_assert!(!is_accepted, "{name} cut to {truncate_at}");
         }
     }
 }

@@ -11,37 +11,37 @@ use wk_store::keys::{SysKind, sys};
 use wk_store::{Batch, Cf, DataDb, GroupRows, MemoryLog, Options, RaftDb, WriterOptions};
 
 use super::*;
-use crate::adapter::{Adapter, Progress};
-use crate::machine::{ApplyContext, Entry, MachineError, StateMachine};
+use crate::adapter::{Progress, StateMachineAdapter};
+use crate::state_machine::{ApplyContext, Entry, MachineError, StateMachine};
 use crate::types::Command;
 
 /// State machine that stores only the applied record.
-struct RecordOnly {
+struct RecordOnlyMachine {
     db: DataDb,
     group: GroupId,
 }
 
-impl RecordOnly {
+impl RecordOnlyMachine {
     /// Creates an empty state machine. All of them share one database, because the suite needs hundreds of them.
     fn new() -> Self {
         static DB: OnceLock<(DataDb, tempfile::TempDir)> = OnceLock::new();
-        static GROUPS: AtomicU32 = AtomicU32::new(1);
+        static NEXT_GROUP: AtomicU32 = AtomicU32::new(1);
         let open = || {
             let folder = tempfile::tempdir().unwrap();
             (DataDb::open(folder.path(), &Options::new(1 << 20)).unwrap(), folder)
         };
-        Self { db: DB.get_or_init(open).0.clone(), group: GroupId(GROUPS.fetch_add(1, Ordering::Relaxed)) }
+        Self { db: DB.get_or_init(open).0.clone(), group: GroupId(NEXT_GROUP.fetch_add(1, Ordering::Relaxed)) }
     }
 }
 
-impl StateMachine for RecordOnly {
-    fn applied(&mut self) -> Result<Option<Bytes>, MachineError> {
+impl StateMachine for RecordOnlyMachine {
+    fn applied_record(&mut self) -> Result<Option<Bytes>, MachineError> {
         self.db.get(Cf::Sys, sys(SysKind::Applied, self.group)).map_err(|error| MachineError::new("read", error))
     }
 
     fn apply(&mut self, context: &ApplyContext, entries: Vec<Entry>) -> Result<Vec<Bytes>, MachineError> {
         let mut batch = Batch::new();
-        batch.put(Cf::Sys, sys(SysKind::Applied, self.group), &context.record);
+        batch.put(Cf::Sys, sys(SysKind::Applied, self.group), &context.applied_record);
         self.db.write(&batch).map_err(|error| MachineError::new("write", error))?;
         Ok(entries.iter().map(|_| Bytes::new()).collect())
     }
@@ -50,49 +50,49 @@ impl StateMachine for RecordOnly {
         GroupRows::new(&self.db, self.group, [], Vec::new())
     }
 
-    fn replaced(&mut self) -> Result<(), MachineError> {
+    fn on_snapshot_installed(&mut self) -> Result<(), MachineError> {
         Ok(())
     }
 }
 
-fn writer(backend: &Arc<dyn LogBackend>) -> LogWriter {
+fn start_writer(backend: &Arc<dyn LogBackend>) -> LogWriter {
     LogWriter::start(Arc::clone(backend), WriterOptions::default()).unwrap()
 }
 
-fn parts(backend: Arc<dyn LogBackend>) -> (GroupLog, Adapter) {
-    let writer = writer(&backend);
+fn log_and_adapter(backend: Arc<dyn LogBackend>) -> (GroupLog, StateMachineAdapter) {
+    let writer = start_writer(&backend);
     let log = GroupLog::open(GroupId(1), backend, writer).unwrap();
     // The suite purges entries that were not applied.
     log.set_flushed(u64::MAX);
     let progress = Progress { running: AtomicBool::new(true), ..Progress::default() };
-    let machine = RecordOnly::new();
-    let adapter = Adapter {
+    let machine = RecordOnlyMachine::new();
+    let adapter = StateMachineAdapter {
         group: GroupId(1),
         rows: machine.rows(),
         machine: Mutex::new(Box::new(machine)),
         progress: Arc::new(progress),
         log: log.clone(),
-        fatal: Arc::new(|_, _| ()),
-        trust_applied: true,
+        on_fatal: Arc::new(|_, _| ()),
+        applied_is_durable: true,
     };
     (log, adapter)
 }
 
-struct OnDisk;
+struct RocksDbBuilder;
 
-impl StoreBuilder<Types, GroupLog, Adapter, tempfile::TempDir> for OnDisk {
-    async fn build(&self) -> Result<(tempfile::TempDir, GroupLog, Adapter), StorageError<Types>> {
+impl StoreBuilder<TypeConfig, GroupLog, StateMachineAdapter, tempfile::TempDir> for RocksDbBuilder {
+    async fn build(&self) -> Result<(tempfile::TempDir, GroupLog, StateMachineAdapter), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
-        let (log, adapter) = parts(Arc::new(RaftDb::open(dir.path(), &Options::new(1 << 20)).unwrap()));
+        let (log, adapter) = log_and_adapter(Arc::new(RaftDb::open(dir.path(), &Options::new(1 << 20)).unwrap()));
         Ok((dir, log, adapter))
     }
 }
 
-struct InMemory;
+struct MemoryBuilder;
 
-impl StoreBuilder<Types, GroupLog, Adapter, ()> for InMemory {
-    async fn build(&self) -> Result<((), GroupLog, Adapter), StorageError<Types>> {
-        let (log, adapter) = parts(Arc::new(MemoryLog::default()));
+impl StoreBuilder<TypeConfig, GroupLog, StateMachineAdapter, ()> for MemoryBuilder {
+    async fn build(&self) -> Result<((), GroupLog, StateMachineAdapter), StorageError<TypeConfig>> {
+        let (log, adapter) = log_and_adapter(Arc::new(MemoryLog::default()));
         Ok(((), log, adapter))
     }
 }
@@ -103,12 +103,12 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 
 #[test]
 fn openraft_suite_passes_on_rocksdb() {
-    block_on(Suite::test_all(OnDisk)).unwrap();
+    block_on(Suite::test_all(RocksDbBuilder)).unwrap();
 }
 
 #[test]
-fn openraft_suite_passes_on_the_memory_twin() {
-    block_on(Suite::test_all(InMemory)).unwrap();
+fn openraft_suite_passes_on_memory_log() {
+    block_on(Suite::test_all(MemoryBuilder)).unwrap();
 }
 
 fn entry(index: u64, byte: u8) -> RawEntry {
@@ -120,7 +120,7 @@ fn entry(index: u64, byte: u8) -> RawEntry {
 fn purge_past_the_flush_is_refused() {
     block_on(async {
         let backend: Arc<dyn LogBackend> = Arc::new(MemoryLog::default());
-        let mut log = GroupLog::open(GroupId(1), Arc::clone(&backend), writer(&backend)).unwrap();
+        let mut log = GroupLog::open(GroupId(1), Arc::clone(&backend), start_writer(&backend)).unwrap();
         log.blocking_append((0..10).map(|index| entry(index, 0))).await.unwrap();
         assert!(log.purge(codec::log_id(1, 3)).await.is_err(), "nothing is flushed");
         log.set_flushed(5);
@@ -131,26 +131,26 @@ fn purge_past_the_flush_is_refused() {
 }
 
 #[test]
-fn append_with_a_hole_is_refused() {
+fn append_with_a_gap_is_refused() {
     block_on(async {
         let backend: Arc<dyn LogBackend> = Arc::new(MemoryLog::default());
-        let mut log = GroupLog::open(GroupId(1), Arc::clone(&backend), writer(&backend)).unwrap();
+        let mut log = GroupLog::open(GroupId(1), Arc::clone(&backend), start_writer(&backend)).unwrap();
         log.blocking_append([entry(0, 0)]).await.unwrap();
         assert!(log.blocking_append([entry(2, 0)]).await.is_err());
     });
 }
 
 #[test]
-fn removed_entries_do_not_come_back() {
+fn truncation_survives_a_crash() {
     block_on(async {
         let memory = MemoryLog::default();
         let backend: Arc<dyn LogBackend> = Arc::new(memory.clone());
-        let mut log = GroupLog::open(GroupId(1), Arc::clone(&backend), writer(&backend)).unwrap();
+        let mut log = GroupLog::open(GroupId(1), Arc::clone(&backend), start_writer(&backend)).unwrap();
         log.blocking_append((0..10).map(|index| entry(index, 0))).await.unwrap();
         log.truncate_after(Some(codec::log_id(1, 5))).await.unwrap();
         let crashed: Arc<dyn LogBackend> = Arc::new(memory.crash(0));
-        let mut again = GroupLog::open(GroupId(1), Arc::clone(&crashed), writer(&crashed)).unwrap();
-        assert_eq!(again.get_log_state().await.unwrap().last_log_id, Some(codec::log_id(1, 5)));
+        let mut reopened = GroupLog::open(GroupId(1), Arc::clone(&crashed), start_writer(&crashed)).unwrap();
+        assert_eq!(reopened.get_log_state().await.unwrap().last_log_id, Some(codec::log_id(1, 5)));
     });
 }
 
@@ -191,9 +191,9 @@ impl Model {
     }
 }
 
-async fn run(backend: Arc<dyn LogBackend>, steps: Vec<Step>) {
-    let mut writer_now = writer(&backend);
-    let mut log = GroupLog::open(GroupId(1), Arc::clone(&backend), writer_now.clone()).unwrap();
+async fn check_against_model(backend: Arc<dyn LogBackend>, steps: Vec<Step>) {
+    let mut writer = start_writer(&backend);
+    let mut log = GroupLog::open(GroupId(1), Arc::clone(&backend), writer.clone()).unwrap();
     log.set_flushed(u64::MAX);
     let mut model = Model::default();
     for (round, step) in (0_u8..).zip(steps) {
@@ -203,8 +203,8 @@ async fn run(backend: Arc<dyn LogBackend>, steps: Vec<Step>) {
                 log.blocking_append(range.clone().map(|index| entry(index, round))).await.unwrap();
                 model.entries.extend(range.map(|index| (index, round)));
             }
-            Step::Truncate(back) => {
-                let end = model.end().saturating_sub(u64::from(back)).max(model.start());
+            Step::Truncate(count) => {
+                let end = model.end().saturating_sub(u64::from(count)).max(model.start());
                 log.truncate_after(end.checked_sub(1).map(|last| codec::log_id(1, last))).await.unwrap();
                 model.entries.split_off(&end);
             }
@@ -222,9 +222,9 @@ async fn run(backend: Arc<dyn LogBackend>, steps: Vec<Step>) {
                 }
             }
             Step::Reopen => {
-                writer_now.stop();
-                writer_now = writer(&backend);
-                log = GroupLog::open(GroupId(1), Arc::clone(&backend), writer_now.clone()).unwrap();
+                writer.stop();
+                writer = start_writer(&backend);
+                log = GroupLog::open(GroupId(1), Arc::clone(&backend), writer.clone()).unwrap();
                 log.set_flushed(u64::MAX);
             }
         }
@@ -245,7 +245,7 @@ proptest! {
 
     #[test]
     fn log_matches_a_model_in_memory(steps in steps()) {
-        block_on(run(Arc::new(MemoryLog::default()), steps));
+        block_on(check_against_model(Arc::new(MemoryLog::default()), steps));
     }
 }
 
@@ -255,16 +255,16 @@ proptest! {
     #[test]
     fn log_matches_a_model_on_rocksdb(steps in steps()) {
         let dir = tempfile::tempdir().unwrap();
-        block_on(run(Arc::new(RaftDb::open(dir.path(), &Options::new(1 << 20)).unwrap()), steps));
+        block_on(check_against_model(Arc::new(RaftDb::open(dir.path(), &Options::new(1 << 20)).unwrap()), steps));
     }
 
     /// After a crash at any point, every acknowledged entry exists, and the log has no gaps.
     #[test]
-    fn crash_keeps_acknowledged_entries(counts in proptest::collection::vec(1_u8..20, 1..10), keep in 0_usize..4) {
+    fn crash_keeps_acknowledged_entries(counts in proptest::collection::vec(1_u8..20, 1..10), unsynced_kept in 0_usize..4) {
         block_on(async {
             let memory = MemoryLog::default();
             let backend: Arc<dyn LogBackend> = Arc::new(memory.clone());
-            let mut log = GroupLog::open(GroupId(1), Arc::clone(&backend), writer(&backend)).unwrap();
+            let mut log = GroupLog::open(GroupId(1), Arc::clone(&backend), start_writer(&backend)).unwrap();
             let mut end = 0;
             for count in counts {
                 let next = end + u64::from(count);
@@ -273,11 +273,11 @@ proptest! {
             }
             log.set_flushed(end - 1);
             log.purge(codec::log_id(1, end / 2)).await.unwrap();
-            let crashed: Arc<dyn LogBackend> = Arc::new(memory.crash(keep));
-            let mut again = GroupLog::open(GroupId(1), Arc::clone(&crashed), writer(&crashed)).unwrap();
-            let state = again.get_log_state().await.unwrap();
+            let crashed: Arc<dyn LogBackend> = Arc::new(memory.crash(unsynced_kept));
+            let mut reopened = GroupLog::open(GroupId(1), Arc::clone(&crashed), start_writer(&crashed)).unwrap();
+            let state = reopened.get_log_state().await.unwrap();
             assert_eq!(next_index(state.last_log_id.as_ref()), end);
-            let entries = again.try_get_log_entries(..).await.unwrap();
+            let entries = reopened.try_get_log_entries(..).await.unwrap();
             assert!(entries.windows(2).all(|pair| pair[0].log_id.index + 1 == pair[1].log_id.index));
         });
     }

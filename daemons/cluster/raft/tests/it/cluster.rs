@@ -4,14 +4,14 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use wk_raft::{Group, GroupId, ProposeError, RaftOptions};
 use wk_store::{DataDb, Options};
-use wk_testkit::left::left_by;
+use wk_testkit::crash_copy::copy_as_if_killed;
 use wk_types::NodeId;
 
 use crate::loopback::Loopback;
-use crate::machine::{Node, Rows, block_on, commands, hand_over, told};
+use crate::state_machine::{Node, RowPerCommandMachine, applied_commands, block_on, deduped_commands, transfer_leadership};
 
-const ID: GroupId = GroupId(1);
-const DEADLINE: Duration = Duration::from_secs(180);
+const GROUP: GroupId = GroupId(1);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 struct Cluster {
     network: Loopback,
@@ -22,11 +22,11 @@ struct Cluster {
 
 fn options() -> RaftOptions {
     RaftOptions {
-        heartbeat: Duration::from_millis(50),
+        heartbeat_interval: Duration::from_millis(50),
         // The timeouts are longer than the pauses of a busy machine. An accidental change of leader would leave commands with an unknown
         // outcome.
-        election_min: Duration::from_millis(1_500),
-        election_max: Duration::from_millis(3_000),
+        election_timeout_min: Duration::from_millis(1_500),
+        election_timeout_max: Duration::from_millis(3_000),
         purge_step_entries: 16,
         ..RaftOptions::default()
     }
@@ -37,26 +37,26 @@ async fn cluster(size: u16) -> Cluster {
     let dirs: Vec<_> = (0..size).map(|_| tempfile::tempdir().unwrap()).collect();
     let mut nodes = Vec::new();
     let mut groups = Vec::new();
-    for (number, dir) in (1..=size).zip(&dirs) {
-        let node = Node::open(dir.path(), number, Arc::new(network.clone()), &options());
-        network.attach(NodeId(number), node.groups.clone());
-        groups.push(node.groups.open(ID, Rows::boxed(&node.data, ID)).await.unwrap());
+    for (node_id, dir) in (1..=size).zip(&dirs) {
+        let node = Node::open(dir.path(), node_id, Arc::new(network.clone()), &options());
+        network.attach(NodeId(node_id), node.groups.clone());
+        groups.push(node.groups.open(GROUP, RowPerCommandMachine::boxed(&node.data, GROUP)).await.unwrap());
         nodes.push(node);
     }
     Cluster { network, nodes, groups, dirs }
 }
 
 /// Polls until `condition` holds.
-async fn until(what: &str, mut condition: impl FnMut() -> bool) {
+async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let start = Instant::now();
     while !condition() {
-        assert!(start.elapsed() < DEADLINE, "{what} did not happen");
+        assert!(start.elapsed() < TIMEOUT, "{what} did not happen");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
 /// Proposes a command on the nodes in `alive` until one accepts it. Returns the index of that node, which is the leader.
-async fn propose_somewhere(cluster: &Cluster, alive: &[usize], command: &'static [u8]) -> usize {
+async fn propose_on_any(cluster: &Cluster, alive: &[usize], command: &'static [u8]) -> usize {
     let start = Instant::now();
     loop {
         for index in alive {
@@ -64,47 +64,48 @@ async fn propose_somewhere(cluster: &Cluster, alive: &[usize], command: &'static
                 return *index;
             }
         }
-        assert!(start.elapsed() < DEADLINE, "no node accepted a command");
+        assert!(start.elapsed() < TIMEOUT, "no node accepted a command");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
 #[test]
-fn three_nodes_elect_replicate_and_survive_the_loss_of_the_leader() {
+fn three_nodes_elect_replicate_and_survive_leader_loss() {
     block_on(async {
         let cluster = cluster(3).await;
         let members = [NodeId(1), NodeId(2), NodeId(3)];
         cluster.groups[0].initialize(&members).await.unwrap();
-        let leader = propose_somewhere(&cluster, &[0, 1, 2], b"one").await;
-        until("replication", || cluster.nodes.iter().all(|node| told(&node.data, ID) == ["one"])).await;
+        let leader = propose_on_any(&cluster, &[0, 1, 2], b"one").await;
+        wait_until("replication", || cluster.nodes.iter().all(|node| deduped_commands(&node.data, GROUP) == ["one"])).await;
         cluster.groups[leader].read_barrier().await.unwrap();
-        until("the leader hears of both copies", || {
+        wait_until("the leader hears of both copies", || {
             let status = cluster.groups[leader].status();
-            status.followers.len() == 2 && status.followers.iter().all(|copy| copy.has == status.last_index && copy.silent.is_some())
+            status.followers.len() == 2
+                && status.followers.iter().all(|replica| replica.matched_index == status.last_index && replica.since_last_ack.is_some())
         })
         .await;
         let follower = (leader + 1) % 3;
         assert!(cluster.groups[follower].status().followers.is_empty());
-        let hint = Some(cluster.nodes[leader].groups.node());
-        assert_eq!(cluster.groups[follower].propose(Bytes::new()).await, Err(ProposeError::NotLeader { hint }));
+        let leader_hint = Some(cluster.nodes[leader].groups.node());
+        assert_eq!(cluster.groups[follower].propose(Bytes::new()).await, Err(ProposeError::NotLeader { leader_hint }));
         assert!(cluster.groups[follower].read_barrier().await.is_err());
 
         // The leader stops and is cut off.
         cluster.network.detach(cluster.nodes[leader].groups.node());
         cluster.groups[leader].shutdown().await;
         let alive: Vec<usize> = (0..3).filter(|index| *index != leader).collect();
-        let second = propose_somewhere(&cluster, &alive, b"two").await;
-        assert_ne!(second, leader);
+        let new_leader = propose_on_any(&cluster, &alive, b"two").await;
+        assert_ne!(new_leader, leader);
         for index in &alive {
-            until("second command", || told(&cluster.nodes[*index].data, ID) == ["one", "two"]).await;
+            wait_until("second command", || deduped_commands(&cluster.nodes[*index].data, GROUP) == ["one", "two"]).await;
         }
 
         // The old leader comes back and catches up.
-        cluster.nodes[leader].close_group(ID).await;
+        cluster.nodes[leader].close_group(GROUP).await;
         let node = &cluster.nodes[leader];
-        node.groups.open(ID, Rows::boxed(&node.data, ID)).await.unwrap();
+        node.groups.open(GROUP, RowPerCommandMachine::boxed(&node.data, GROUP)).await.unwrap();
         cluster.network.attach(node.groups.node(), node.groups.clone());
-        until("catch-up", || told(&node.data, ID) == ["one", "two"]).await;
+        wait_until("catch-up", || deduped_commands(&node.data, GROUP) == ["one", "two"]).await;
         for node in cluster.nodes {
             node.close().await;
         }
@@ -112,16 +113,16 @@ fn three_nodes_elect_replicate_and_survive_the_loss_of_the_leader() {
 }
 
 #[test]
-fn leadership_moves_on_request() {
+fn leadership_transfers_on_request() {
     block_on(async {
         let cluster = cluster(3).await;
         cluster.groups[0].initialize(&[NodeId(1), NodeId(2), NodeId(3)]).await.unwrap();
-        let leader = propose_somewhere(&cluster, &[0, 1, 2], b"one").await;
+        let leader = propose_on_any(&cluster, &[0, 1, 2], b"one").await;
         let target = (leader + 1) % 3;
-        let wanted = cluster.nodes[target].groups.node();
-        until("replication", || cluster.nodes.iter().all(|node| told(&node.data, ID) == ["one"])).await;
-        hand_over(&cluster.groups.iter().collect::<Vec<_>>(), target, wanted).await;
-        assert_eq!(propose_somewhere(&cluster, &[target], b"two").await, target);
+        let target_node = cluster.nodes[target].groups.node();
+        wait_until("replication", || cluster.nodes.iter().all(|node| deduped_commands(&node.data, GROUP) == ["one"])).await;
+        transfer_leadership(&cluster.groups.iter().collect::<Vec<_>>(), target, target_node).await;
+        assert_eq!(propose_on_any(&cluster, &[target], b"two").await, target);
         for node in cluster.nodes {
             node.close().await;
         }
@@ -143,16 +144,16 @@ fn one_node_grows_to_three_and_late_nodes_get_a_snapshot() {
         first.add_learner(NodeId(2)).await.unwrap();
         first.add_learner(NodeId(3)).await.unwrap();
         first.change_voters(&[NodeId(1), NodeId(2), NodeId(3)]).await.unwrap();
-        until("catch-up", || cluster.nodes.iter().all(|node| commands(&node.data, ID).len() == 51)).await;
+        wait_until("catch-up", || cluster.nodes.iter().all(|node| applied_commands(&node.data, GROUP).len() == 51)).await;
         // The log before the snapshot was purged, so after a crash now the rows must still exist.
-        until("installed snapshot", || cluster.groups[1].status().flushed.is_some()).await;
-        let crashed = left_by(&cluster.dirs[1].path().join("data")).unwrap();
-        let left = DataDb::open(crashed.path(), &Options::default()).unwrap();
-        assert!(commands(&left, ID).len() >= 50, "{} rows survive", commands(&left, ID).len());
+        wait_until("installed snapshot", || cluster.groups[1].status().flushed.is_some()).await;
+        let crashed = copy_as_if_killed(&cluster.dirs[1].path().join("data")).unwrap();
+        let recovered = DataDb::open(crashed.path(), &Options::default()).unwrap();
+        assert!(applied_commands(&recovered, GROUP).len() >= 50, "{} rows survive", applied_commands(&recovered, GROUP).len());
         // A majority without the first node continues.
         cluster.network.detach(NodeId(1));
         first.shutdown().await;
-        propose_somewhere(&cluster, &[1, 2], b"z").await;
+        propose_on_any(&cluster, &[1, 2], b"z").await;
         for node in cluster.nodes {
             node.close().await;
         }
@@ -162,22 +163,22 @@ fn one_node_grows_to_three_and_late_nodes_get_a_snapshot() {
 /// Followers promise their leader not to vote for others during its lease, and the leader relies on this when it answers reads. A restarted
 /// follower has forgotten whether it made this promise, so it must not vote for one lease.
 #[test]
-fn voters_keep_a_promise_that_they_have_forgotten() {
+fn restarted_voters_do_not_vote_for_one_lease() {
     block_on(async {
         let mut cluster = cluster(3).await;
         cluster.groups[0].initialize(&[NodeId(1), NodeId(2), NodeId(3)]).await.unwrap();
-        let leader = propose_somewhere(&cluster, &[0, 1, 2], b"one").await;
+        let leader = propose_on_any(&cluster, &[0, 1, 2], b"one").await;
         let others: Vec<usize> = (0..3).filter(|index| *index != leader).collect();
         cluster.network.detach(cluster.nodes[leader].groups.node());
         cluster.groups[leader].shutdown().await;
         let restarted = Instant::now();
         for index in &others {
             let node = &cluster.nodes[*index];
-            node.close_group(ID).await;
-            cluster.groups[*index] = node.groups.open(ID, Rows::boxed(&node.data, ID)).await.unwrap();
+            node.close_group(GROUP).await;
+            cluster.groups[*index] = node.groups.open(GROUP, RowPerCommandMachine::boxed(&node.data, GROUP)).await.unwrap();
         }
-        propose_somewhere(&cluster, &others, b"two").await;
-        assert!(restarted.elapsed() >= options().election_max, "a second leader after {:?}", restarted.elapsed());
+        propose_on_any(&cluster, &others, b"two").await;
+        assert!(restarted.elapsed() >= options().election_timeout_max, "a second leader after {:?}", restarted.elapsed());
         for node in cluster.nodes {
             node.close().await;
         }
@@ -186,24 +187,24 @@ fn voters_keep_a_promise_that_they_have_forgotten() {
 
 /// Followers of a silent leader wait before they vote for another one. If this leader has restarted, it may ask them for votes at once.
 #[test]
-fn a_leader_that_restarts_leads_again_at_once() {
+fn restarted_leader_is_reelected_immediately() {
     block_on(async {
         let mut cluster = cluster(3).await;
         cluster.groups[0].initialize(&[NodeId(1), NodeId(2), NodeId(3)]).await.unwrap();
-        let leader = propose_somewhere(&cluster, &[0, 1, 2], b"one").await;
-        until("replication", || cluster.nodes.iter().all(|node| told(&node.data, ID) == ["one"])).await;
-        cluster.groups.iter().for_each(|group| group.stand_alone(false));
+        let leader = propose_on_any(&cluster, &[0, 1, 2], b"one").await;
+        wait_until("replication", || cluster.nodes.iter().all(|node| deduped_commands(&node.data, GROUP) == ["one"])).await;
+        cluster.groups.iter().for_each(|group| group.set_auto_election(false));
         cluster.groups[leader].shutdown().await;
         let node = &cluster.nodes[leader];
-        node.close_group(ID).await;
+        node.close_group(GROUP).await;
         let restarted = Instant::now();
-        let group = node.groups.open(ID, Rows::boxed(&node.data, ID)).await.unwrap();
-        group.stand().await.unwrap();
-        until("an election", || group.is_leader()).await;
-        let took = restarted.elapsed();
-        assert!(took < options().election_max, "it led again after {took:?}");
+        let group = node.groups.open(GROUP, RowPerCommandMachine::boxed(&node.data, GROUP)).await.unwrap();
+        group.campaign().await.unwrap();
+        wait_until("an election", || group.is_leader()).await;
+        let elapsed = restarted.elapsed();
+        assert!(elapsed < options().election_timeout_max, "it led again after {elapsed:?}");
         cluster.groups[leader] = group;
-        assert_eq!(propose_somewhere(&cluster, &[leader], b"two").await, leader);
+        assert_eq!(propose_on_any(&cluster, &[leader], b"two").await, leader);
         for node in cluster.nodes {
             node.close().await;
         }

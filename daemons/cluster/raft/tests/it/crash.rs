@@ -8,28 +8,28 @@ use bytes::Bytes;
 use wk_raft::{GroupId, ProposeCallback};
 use wk_types::NodeId;
 
-use crate::machine::{Node, Rows, block_on, commands};
+use crate::state_machine::{Node, RowPerCommandMachine, applied_commands, block_on};
 
-const ID: GroupId = GroupId(5);
-const DIR: &str = "WK_RAFT_CRASH_DIR";
+const GROUP: GroupId = GroupId(5);
+const DIR_ENV: &str = "WK_RAFT_CRASH_DIR";
 /// Number of acknowledgements after which the parent kills the child.
-const ACKS: usize = 3_000;
+const ACKS_BEFORE_KILL: usize = 3_000;
 
 /// Child process: proposes ascending numbers for ever, prints each acknowledged one, and sometimes flushes and purges.
 #[test]
 #[ignore = "run by the parent test, which kills it"]
 #[expect(clippy::disallowed_methods, reason = "the parent test can only pass the folder in a variable")]
 fn child() {
-    let Ok(dir) = std::env::var(DIR) else { return };
+    let Ok(dir) = std::env::var(DIR_ENV) else { return };
     block_on(async {
-        let node = Node::alone(std::path::Path::new(&dir));
-        let group = node.groups.open(ID, Rows::boxed(&node.data, ID)).await.unwrap();
+        let node = Node::open_single(std::path::Path::new(&dir));
+        let group = node.groups.open(GROUP, RowPerCommandMachine::boxed(&node.data, GROUP)).await.unwrap();
         if group.is_pristine() {
             group.initialize(&[NodeId(1)]).await.unwrap();
         }
-        let room = Arc::new(tokio::sync::Semaphore::new(64));
+        let permits = Arc::new(tokio::sync::Semaphore::new(64));
         for number in 0..u64::MAX {
-            let permit = Arc::clone(&room).acquire_owned().await.unwrap();
+            let permit = Arc::clone(&permits).acquire_owned().await.unwrap();
             let done: ProposeCallback = Box::new(move |outcome| {
                 if outcome.is_ok() {
                     let mut out = std::io::stdout();
@@ -49,15 +49,15 @@ fn child() {
 fn kill_after_acks(dir: &std::path::Path) -> Vec<u64> {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "crash::child", "--ignored", "--nocapture"])
-        .env(DIR, dir)
+        .env(DIR_ENV, dir)
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
     let mut acked = Vec::new();
-    let number = |line: &str| line.split("ack ").nth(1)?.parse::<u64>().ok();
+    let parse_ack = |line: &str| line.split("ack ").nth(1)?.parse::<u64>().ok();
     for line in BufReader::new(child.stdout.take().unwrap()).lines() {
-        acked.extend(number(&line.unwrap()));
-        if acked.len() == ACKS {
+        acked.extend(parse_ack(&line.unwrap()));
+        if acked.len() == ACKS_BEFORE_KILL {
             child.kill().unwrap();
         }
     }
@@ -71,20 +71,20 @@ fn acknowledged_proposals_survive_a_kill() {
     let mut expected = 0;
     for _ in 0..2 {
         let acked = kill_after_acks(dir.path());
-        assert!(acked.len() >= ACKS);
+        assert!(acked.len() >= ACKS_BEFORE_KILL);
         expected += acked.len();
     }
-    let node = Node::alone(dir.path());
+    let node = Node::open_single(dir.path());
     block_on(async {
-        node.groups.open(ID, Rows::boxed(&node.data, ID)).await.unwrap();
-        let found = commands(&node.data, ID);
+        node.groups.open(GROUP, RowPerCommandMachine::boxed(&node.data, GROUP)).await.unwrap();
+        let found = applied_commands(&node.data, GROUP);
         assert!(found.len() >= expected, "{} of {expected}", found.len());
         // There must be two runs of consecutive numbers from zero: nothing is lost, and nothing appears twice.
         let numbers: Vec<u64> = found.iter().map(|row| u64::from_be_bytes(row.as_ref().try_into().unwrap())).collect();
-        let second = numbers.iter().skip(1).position(|number| *number == 0).unwrap() + 1;
-        let (one, two) = numbers.split_at(second);
-        assert!(one.iter().copied().eq(0..one.len() as u64) && one.len() >= ACKS);
-        assert!(two.iter().copied().eq(0..two.len() as u64) && two.len() >= ACKS);
+        let second_start = numbers.iter().skip(1).position(|number| *number == 0).unwrap() + 1;
+        let (first_run, second_run) = numbers.split_at(second_start);
+        assert!(first_run.iter().copied().eq(0..first_run.len() as u64) && first_run.len() >= ACKS_BEFORE_KILL);
+        assert!(second_run.iter().copied().eq(0..second_run.len() as u64) && second_run.len() >= ACKS_BEFORE_KILL);
         node.groups.shutdown().await;
     });
 }

@@ -11,25 +11,25 @@ use wk_raft::{Frames, GroupId, Groups, Network, NetworkError, Replies, RpcKind};
 use wk_types::NodeId;
 
 type Nodes = Arc<Mutex<HashMap<NodeId, Groups>>>;
-type Through = Arc<dyn Fn(NodeId, Frames) -> Frames + Send + Sync>;
+type Interceptor = Arc<dyn Fn(NodeId, Frames) -> Frames + Send + Sync>;
 
 /// Clones share the network.
 #[derive(Clone)]
 pub(crate) struct Loopback {
     nodes: Nodes,
-    through: Through,
+    interceptor: Interceptor,
 }
 
 impl Default for Loopback {
     fn default() -> Self {
-        Self::through(|_, frames| frames)
+        Self::interceptor(|_, frames| frames)
     }
 }
 
 impl Loopback {
     /// Creates a network that passes each append stream through this function.
-    pub(crate) fn through(through: impl Fn(NodeId, Frames) -> Frames + Send + Sync + 'static) -> Self {
-        Self { nodes: Nodes::default(), through: Arc::new(through) }
+    pub(crate) fn interceptor(interceptor: impl Fn(NodeId, Frames) -> Frames + Send + Sync + 'static) -> Self {
+        Self { nodes: Nodes::default(), interceptor: Arc::new(interceptor) }
     }
 
     /// Makes a node reachable.
@@ -54,29 +54,29 @@ impl Network for Loopback {
         group: GroupId,
         kind: RpcKind,
         frame: Bytes,
-        deadline: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, NetworkError>> {
         let Some(node) = self.find(target) else {
             return Box::pin(std::future::ready(Err(NetworkError::Unreachable)));
         };
         Box::pin(async move {
-            match tokio::time::timeout(deadline, node.serve(group, kind, frame)).await {
-                Ok(answer) => answer,
+            match tokio::time::timeout(timeout, node.serve(group, kind, frame)).await {
+                Ok(response) => response,
                 Err(_) => Err(NetworkError::Lost),
             }
         })
     }
 
-    fn append(&self, target: NodeId, group: GroupId, frames: Frames, _idle: Duration) -> Replies {
-        let frames = (self.through)(target, frames);
+    fn append(&self, target: NodeId, group: GroupId, frames: Frames, _idle_timeout: Duration) -> Replies {
+        let frames = (self.interceptor)(target, frames);
         match self.find(target) {
             Some(node) => node.serve_append(group, frames),
             None => Box::pin(futures_util::stream::iter([Err(NetworkError::Unreachable)])),
         }
     }
 
-    fn copy(&self, target: NodeId, group: GroupId, frames: Frames) -> BoxFuture<'static, Result<Bytes, NetworkError>> {
+    fn send_snapshot(&self, target: NodeId, group: GroupId, frames: Frames) -> BoxFuture<'static, Result<Bytes, NetworkError>> {
         let node = self.find(target);
-        Box::pin(async move { node.ok_or(NetworkError::Unreachable)?.serve_copy(group, frames).await })
+        Box::pin(async move { node.ok_or(NetworkError::Unreachable)?.serve_snapshot(group, frames).await })
     }
 }

@@ -1,11 +1,11 @@
 //! Tests of the public interface.
 #![expect(clippy::unwrap_used, reason = "a failing test stops at the unwrap")]
 
-mod away;
 mod cluster;
 mod crash;
+mod disk_rollback;
 mod loopback;
-mod machine;
-mod old;
-mod single;
+mod single_node;
+mod state_machine;
 mod threads;
+mod unreachable_peer;

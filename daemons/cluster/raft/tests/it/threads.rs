@@ -2,19 +2,19 @@
 
 use std::process::Command;
 
-use crate::machine::THREADS;
+use crate::state_machine::THREADS_ENV;
 
 /// Tests that involve several threads: callers, groups, the log writer, and other nodes.
-const MEETINGS: [&str; 4] = [
-    "cluster::three_nodes_elect_replicate_and_survive_the_loss_of_the_leader",
-    "single::batches_are_answered_in_order_and_bounded",
-    "single::proposes_and_reads_back_after_a_restart",
-    "single::purges_only_what_was_flushed_and_restarts_from_there",
+const CROSS_THREAD_TESTS: [&str; 4] = [
+    "cluster::three_nodes_elect_replicate_and_survive_leader_loss",
+    "single_node::proposals_complete_in_order_up_to_in_flight_limit",
+    "single_node::proposes_and_reads_back_after_a_restart",
+    "single_node::purges_only_flushed_entries_and_restarts_from_there",
 ];
 
 #[test]
-fn what_holds_on_one_thread_holds_on_three() {
-    let again = Command::new(std::env::current_exe().unwrap()).args(MEETINGS).env(THREADS, "3").output().unwrap();
-    let said = String::from_utf8_lossy(&again.stdout);
-    assert!(again.status.success() && said.contains("4 passed"), "{said}{}", String::from_utf8_lossy(&again.stderr));
+fn cross_thread_tests_pass_on_three_threads() {
+    let output = Command::new(std::env::current_exe().unwrap()).args(CROSS_THREAD_TESTS).env(THREADS_ENV, "3").output().unwrap();
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && stdout.contains("4 passed"), "{stdout}{}", String::from_utf8_lossy(&output.stderr));
 }

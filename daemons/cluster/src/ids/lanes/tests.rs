@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use proptest::prelude::*;
-use wk_types::IdMaker;
+use wk_types::IdGenerator;
 
 use super::*;
 
@@ -12,42 +12,42 @@ const NODE: NodeId = NodeId(7);
 const NOW: i64 = 1_798_000_000_000;
 const HOUR: i64 = 3_600_000;
 
-fn fresh() -> Lanes {
+fn new_lanes() -> Lanes {
     Lanes::load(NODE, 0, None).expect("nothing to read")
 }
 
-fn wish(owner: Incarnation, side: usize) -> Wish {
-    Wish { owner, side, last: 0 }
+fn request(owner: Incarnation, parity: usize) -> LeaseRequest {
+    LeaseRequest { owner, parity, last_id: 0 }
 }
 
-fn reopened(lanes: &Lanes) -> Lanes {
+fn reload(lanes: &Lanes) -> Lanes {
     Lanes::load(NODE, lanes.ceiling_ms(), Some(&lanes.encode())).expect("a table")
 }
 
 #[derive(Debug, Clone)]
 enum Event {
     /// A process creates this many ids.
-    Messages(usize, u32),
+    GenerateIds(usize, u32),
     /// A process is killed, and a new one takes its place.
     Killed(usize),
     /// The cluster daemon is killed.
     ClusterKilled,
     /// A cluster daemon of an earlier release runs for a while.
-    OlderProgram,
+    OlderRelease,
     /// Time passes. Unit: ms.
-    Passed(i64),
+    AdvanceClock(i64),
     /// The clock is set.
-    Set(i64),
+    SetClock(i64),
 }
 
 fn events() -> impl Strategy<Value = Vec<Event>> {
     let event = prop_oneof![
-        8 => (0..3_usize, 1..300_u32).prop_map(|(process, count)| Event::Messages(process, count)),
+        8 => (0..3_usize, 1..300_u32).prop_map(|(process, count)| Event::GenerateIds(process, count)),
         2 => (0..3_usize).prop_map(Event::Killed),
         1 => Just(Event::ClusterKilled),
-        1 => Just(Event::OlderProgram),
-        4 => (0..20_000_i64).prop_map(Event::Passed),
-        2 => prop_oneof![NOW - HOUR..NOW + HOUR, Just(0), Just(NOW + 30 * 365 * 24 * HOUR), Just(NOW + 70 * 365 * 24 * HOUR)].prop_map(Event::Set),
+        1 => Just(Event::OlderRelease),
+        4 => (0..20_000_i64).prop_map(Event::AdvanceClock),
+        2 => prop_oneof![NOW - HOUR..NOW + HOUR, Just(0), Just(NOW + 30 * 365 * 24 * HOUR), Just(NOW + 70 * 365 * 24 * HOUR)].prop_map(Event::SetClock),
     ];
     prop::collection::vec(event, 1..120)
 }
@@ -55,83 +55,83 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
-    fn no_id_comes_twice(events in events()) {
-        let mut lanes = fresh();
+    fn ids_are_unique_across_crashes_and_clock_changes(events in events()) {
+        let mut lanes = new_lanes();
         let mut now_ms = NOW;
-        let mut life = 3;
-        let mut processes: [(Incarnation, IdMaker); 3] = std::array::from_fn(|n| (n as u64 + 1, IdMaker::default()));
+        let mut incarnation = 3;
+        let mut processes: [(Incarnation, IdGenerator); 3] = std::array::from_fn(|n| (n as u64 + 1, IdGenerator::default()));
         let mut seen = HashSet::new();
         for event in events {
             match event {
-                Event::Messages(process, count) => {
-                    let (owner, maker) = &processes[process];
+                Event::GenerateIds(process, count) => {
+                    let (owner, generator) = &processes[process];
                     for _ in 0..count {
-                        let id = maker.make(now_ms).or_else(|| {
-                            maker.renew(lanes.lease(Wish { owner: *owner, side: process % 2, last: maker.last() }, now_ms));
-                            maker.make(now_ms)
+                        let id = generator.generate(now_ms).or_else(|| {
+                            generator.renew(lanes.lease(LeaseRequest { owner: *owner, parity: process % 2, last_id: generator.last() }, now_ms));
+                            generator.generate(now_ms)
                         });
                         let id = id.expect("a node serves at once, whatever its clock says");
                         prop_assert!(id > 0 && seen.insert(id), "{id} came twice");
                     }
                 }
                 Event::Killed(process) => {
-                    life += 1;
-                    processes[process] = (life, IdMaker::default());
+                    incarnation += 1;
+                    processes[process] = (incarnation, IdGenerator::default());
                 }
-                Event::ClusterKilled => lanes = reopened(&lanes),
-                Event::OlderProgram => {
+                Event::ClusterKilled => lanes = reload(&lanes),
+                Event::OlderRelease => {
                     let ceiling_ms = lanes.ceiling_ms();
                     prop_assert!(seen.insert(first_id(ceiling_ms.cast_signed(), NODE, 0)), "it begins at the ceiling");
                     lanes = Lanes::load(NODE, ceiling_ms + 1, Some(&lanes.encode())).expect("a table");
                 }
-                Event::Passed(ms) => now_ms += ms,
-                Event::Set(ms) => now_ms = ms,
+                Event::AdvanceClock(ms) => now_ms += ms,
+                Event::SetClock(ms) => now_ms = ms,
             }
         }
     }
 }
 
 #[test]
-fn each_process_has_its_lane_and_the_time_of_the_clock() {
-    let mut lanes = fresh();
-    let from = |lease: IdLease| (time_ms(lease.first) - NOW, lease.first >> 5 & 7, time_ms(lease.end) - NOW);
-    assert_eq!(from(lanes.lease(wish(1, 0), NOW)), (0, 0, 8_000));
-    assert_eq!(from(lanes.lease(wish(2, 1), NOW)), (0, 1, 8_000));
-    assert_eq!(from(lanes.lease(wish(1, 0), NOW + 5_000)), (5_000, 0, 13_000), "renewed");
+fn each_process_gets_own_lane_starting_at_current_time() {
+    let mut lanes = new_lanes();
+    let summarize = |lease: IdLease| (time_ms(lease.first) - NOW, lease.first >> 5 & 7, time_ms(lease.end) - NOW);
+    assert_eq!(summarize(lanes.lease(request(1, 0), NOW)), (0, 0, 8_000));
+    assert_eq!(summarize(lanes.lease(request(2, 1), NOW)), (0, 1, 8_000));
+    assert_eq!(summarize(lanes.lease(request(1, 0), NOW + 5_000)), (5_000, 0, 13_000), "renewed");
     // The next process starts in the same millisecond, and also after a crash of the cluster daemon.
-    lanes = reopened(&lanes);
-    assert_eq!(from(lanes.lease(wish(3, 0), NOW + 5_000)), (5_000, 2, 13_000));
-    assert_eq!(from(lanes.lease(wish(2, 1), NOW + 5_000)), (5_000, 1, 13_000), "known before the crash");
-    assert_eq!(from(lanes.lease(wish(4, 0), NOW + 20_000)), (20_000, 0, 28_000), "free again");
+    lanes = reload(&lanes);
+    assert_eq!(summarize(lanes.lease(request(3, 0), NOW + 5_000)), (5_000, 2, 13_000));
+    assert_eq!(summarize(lanes.lease(request(2, 1), NOW + 5_000)), (5_000, 1, 13_000), "known before the crash");
+    assert_eq!(summarize(lanes.lease(request(4, 0), NOW + 20_000)), (20_000, 0, 28_000), "free again");
 }
 
 #[test]
-fn with_all_lanes_in_use_ids_begin_where_one_ends() {
-    let mut lanes = fresh();
-    for life in 1..=8 {
-        assert_eq!(time_ms(lanes.lease(wish(life, 0), NOW + life.cast_signed()).first), NOW + life.cast_signed());
+fn lease_starts_at_earliest_end_when_all_lanes_are_busy() {
+    let mut lanes = new_lanes();
+    for incarnation in 1..=8 {
+        assert_eq!(time_ms(lanes.lease(request(incarnation, 0), NOW + incarnation.cast_signed()).first), NOW + incarnation.cast_signed());
     }
-    assert_eq!(time_ms(lanes.lease(wish(9, 0), NOW + 100).first), NOW + 1 + 8_000);
+    assert_eq!(time_ms(lanes.lease(request(9, 0), NOW + 100).first), NOW + 1 + 8_000);
 }
 
 #[test]
-fn ids_go_on_above_those_of_a_clock_that_was_ahead() {
-    let year = NOW + 365 * 24 * HOUR;
-    let mut lanes = fresh();
-    lanes.lease(wish(1, 0), year);
-    lanes = reopened(&lanes);
-    let lease = lanes.lease(wish(2, 1), NOW);
-    assert!((year..year + 8_000).contains(&time_ms(lease.first)));
+fn ids_keep_increasing_after_clock_is_set_back() {
+    let next_year = NOW + 365 * 24 * HOUR;
+    let mut lanes = new_lanes();
+    lanes.lease(request(1, 0), next_year);
+    lanes = reload(&lanes);
+    let lease = lanes.lease(request(2, 1), NOW);
+    assert!((next_year..next_year + 8_000).contains(&time_ms(lease.first)));
     // The ids of a busy process also advance the start time of the other leases.
-    let last = first_id(year + 7_000, NODE, 1);
-    lanes.lease(Wish { last, ..wish(2, 1) }, NOW + 5_000);
-    assert_eq!(time_ms(lanes.lease(wish(3, 0), NOW + 5_000).first), year + 7_000);
+    let last_id = first_id(next_year + 7_000, NODE, 1);
+    lanes.lease(LeaseRequest { last_id, ..request(2, 1) }, NOW + 5_000);
+    assert_eq!(time_ms(lanes.lease(request(3, 0), NOW + 5_000).first), next_year + 7_000);
 }
 
 #[test]
-fn data_of_an_earlier_release_have_a_ceiling_alone() {
-    let year = NOW + 365 * 24 * HOUR;
-    let mut lanes = Lanes::load(NODE, year.cast_unsigned(), None).expect("no table");
-    assert_eq!(time_ms(lanes.lease(wish(1, 0), NOW).first), year);
+fn loads_ceiling_without_table_from_earlier_release() {
+    let next_year = NOW + 365 * 24 * HOUR;
+    let mut lanes = Lanes::load(NODE, next_year.cast_unsigned(), None).expect("no table");
+    assert_eq!(time_ms(lanes.lease(request(1, 0), NOW).first), next_year);
     assert!(Lanes::load(NODE, 0, Some(&[0; 9])).is_err());
 }

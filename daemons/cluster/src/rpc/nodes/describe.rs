@@ -3,94 +3,112 @@
 use std::net::IpAddr;
 
 use wk_proto::cluster::v1 as pb;
-use wk_proto::node::v1::{Instance, State as RowState};
+use wk_proto::node::v1::{Instance, State as InstanceState};
 use wk_proto::peer::v1::State;
 use wk_types::NodeId;
 
-use crate::limits::CLOCK_APART_MS;
+use crate::limits::CLOCK_SKEW_MS_MAX;
 use crate::node::members::Member;
-use crate::peer::Seen;
+use crate::peer::PeerStatus;
 use crate::peer::processes::is_gateway;
 
-/// Share of this node's data that another node has already copied. At most 99, because the sizes cannot show that the copy is complete. Unit:
+/// Share of this node's data that another node has already copied. At most 99, because the sizes cannot show that the replica is complete. Unit:
 /// percent.
-fn part(theirs: &State, ours: &State) -> u64 {
-    (theirs.state_bytes.saturating_mul(100) / ours.state_bytes.max(1)).min(99)
+fn snapshot_percent(peer_state: &State, local_state: &State) -> u64 {
+    (peer_state.state_bytes.saturating_mul(100) / local_state.state_bytes.max(1)).min(99)
 }
 
-/// Missing connections between a member and node `us`.
-pub(super) fn cuts(member: &Member, seen: &Seen, us: NodeId) -> Vec<String> {
-    let ours = (!seen.unreached.is_empty()).then(|| format!("is not reached at {}: {}", member.address, seen.unreached));
-    let theirs = seen.said.as_ref().and_then(|said| said.unreached.get(&u32::from(us.0)));
-    ours.into_iter().chain(theirs.map(|why| format!("does not reach node {us}: {why}"))).collect()
+/// Missing connections between a member and node `local_id`.
+pub(super) fn connection_problems(member: &Member, peer: &PeerStatus, local_id: NodeId) -> Vec<String> {
+    let outbound = (!peer.connect_error.is_empty()).then(|| format!("is not reached at {}: {}", member.address, peer.connect_error));
+    let inbound = peer.last_state.as_ref().and_then(|reported| reported.unreached.get(&u32::from(local_id.0)));
+    outbound.into_iter().chain(inbound.map(|reason| format!("does not reach node {local_id}: {reason}"))).collect()
 }
 
 /// Other problems of a member that do not go away by themselves.
-pub(super) fn waits(seen: &Seen) -> Vec<String> {
-    let clock = (seen.clock_ms.abs() > CLOCK_APART_MS).then(|| "its clock is wrong, or ours: set both by NTP".to_owned());
-    let copies = seen.said.as_ref().map(|said| said.refuses_copies.clone()).filter(|why| !why.is_empty());
-    clock.into_iter().chain(copies).collect()
+pub(super) fn persistent_problems(peer: &PeerStatus) -> Vec<String> {
+    let clock_problem = (peer.clock_offset_ms.abs() > CLOCK_SKEW_MS_MAX).then(|| "its clock is wrong, or ours: set both by NTP".to_owned());
+    let snapshot_refusal = peer.last_state.as_ref().map(|reported| reported.refuses_copies.clone()).filter(|reason| !reason.is_empty());
+    clock_problem.into_iter().chain(snapshot_refusal).collect()
 }
 
 /// Reports a member that gives clients the address of another node. This happens when that node's configuration file was copied with its `external`
 /// section.
-pub(super) fn leads_to(member: &Member, said: impl Fn(NodeId) -> Option<State>, all: &[Member]) -> Option<String> {
+pub(super) fn foreign_address_problem(member: &Member, reported: impl Fn(NodeId) -> Option<State>, members: &[Member]) -> Option<String> {
     let host = |address: &str| address.rsplit_once(':').map(|(host, _)| host.to_owned()).filter(|host| !host.is_empty());
-    let is_at = |at: &Member| said(at.id).and_then(|said| host(&said.address)).or_else(|| host(&at.address));
-    let clients = host(&said(member.id)?.clients)?;
+    let host_of =
+        |candidate: &Member| reported(candidate.id).and_then(|reported| host(&reported.address)).or_else(|| host(&candidate.address));
+    let client_host = host(&reported(member.id)?.clients)?;
     // Several nodes may run on one machine.
-    let other = all.iter().find(|other| is_at(other).as_ref() == Some(&clients)).filter(|_| is_at(member).as_ref() != Some(&clients))?;
+    let other = members
+        .iter()
+        .find(|other| host_of(other).as_ref() == Some(&client_host))
+        .filter(|_| host_of(member).as_ref() != Some(&client_host))?;
     Some(format!("tells clients the address of node {}: set its own in `external`", other.id))
 }
 
 /// Reports a second machine with the id of a member.
-pub(super) fn twin(member: &pb::NodeState, from: IpAddr) -> String {
-    format!("runs on two machines: the one at {} is used, and the one at {from} is refused. Stop the one that is the clone", member.address)
+pub(super) fn duplicate_node_problem(member: &pb::NodeState, ip: IpAddr) -> String {
+    format!("runs on two machines: the one at {} is used, and the one at {ip} is refused. Stop the one that is the clone", member.address)
 }
 
 /// Whether the serving node delivers to other gateways, but not to the gateway of node `id`.
-pub(super) fn gets_nothing(id: NodeId, seen: &Seen, home: &Seen) -> bool {
-    let Some(known) = home.said.as_ref().map(|said| &said.gateways).filter(|known| !known.is_empty()) else { return false };
-    let rows = seen.said.iter().filter_map(|said| said.table.as_ref()).flat_map(|table| &table.instances);
-    let mut gateways = rows.filter(|row| is_gateway(row) && row.state() == RowState::Ready);
-    gateways.any(|row| known.get(&id.0.into()) != Some(&row.incarnation))
+pub(super) fn is_gateway_unserved(id: NodeId, peer: &PeerStatus, serving_peer: &PeerStatus) -> bool {
+    let Some(served_gateways) =
+        serving_peer.last_state.as_ref().map(|reported| &reported.gateways).filter(|served_gateways| !served_gateways.is_empty())
+    else {
+        return false;
+    };
+    let rows = peer.last_state.iter().filter_map(|reported| reported.table.as_ref()).flat_map(|table| &table.instances);
+    let mut gateways = rows.filter(|row| is_gateway(row) && row.state() == InstanceState::Ready);
+    gateways.any(|row| served_gateways.get(&id.0.into()) != Some(&row.incarnation))
 }
 
-/// Description of a member for operators. `unasked`: number of groups in which the node should vote but does not yet; `waits_for`: problems that keep
-/// it from working; `ours`: state of this node.
-pub(super) fn state(member: &Member, unasked: usize, seen: &Seen, mut waits_for: Vec<String>, ours: &State) -> pb::NodeState {
-    let said = seen.said.clone().unwrap_or_default();
-    let applied = |group: usize| said.applied.get(group).copied().unwrap_or(0);
-    let used: Vec<(usize, u64)> = ours.applied.iter().copied().enumerate().filter(|(_, last)| *last > 0).collect();
-    let missing = used.iter().filter(|(group, _)| applied(*group) == 0).count();
-    let behind = used.iter().map(|(group, last)| last.saturating_sub(applied(*group))).sum();
+/// Description of a member for operators. `groups_without_vote`: number of groups in which the node should vote but does not yet; `blockers`: problems that keep
+/// it from working; `local_state`: state of this node.
+pub(super) fn node_state(
+    member: &Member,
+    groups_without_vote: usize,
+    peer: &PeerStatus,
+    mut blockers: Vec<String>,
+    local_state: &State,
+) -> pb::NodeState {
+    let reported = peer.last_state.clone().unwrap_or_default();
+    let applied = |group: usize| reported.applied.get(group).copied().unwrap_or(0);
+    let used_groups: Vec<(usize, u64)> = local_state.applied.iter().copied().enumerate().filter(|(_, last)| *last > 0).collect();
+    let missing_groups = used_groups.iter().filter(|(group, _)| applied(*group) == 0).count();
+    let lag_entries = used_groups.iter().map(|(group, last)| last.saturating_sub(applied(*group))).sum();
     // Until the node is complete, it cannot replace the serving node.
-    let whole = member.whole && unasked == 0 && said.groups_lacking == 0;
-    if !whole && waits_for.is_empty() {
-        waits_for.push(if member.whole { "gets its votes".to_owned() } else { format!("gets its copies: {} %", part(&said, ours)) });
+    let is_synced = member.is_synced && groups_without_vote == 0 && reported.groups_lacking == 0;
+    if !is_synced && blockers.is_empty() {
+        blockers.push(if member.is_synced {
+            "gets its votes".to_owned()
+        } else {
+            format!("gets its copies: {} %", snapshot_percent(&reported, local_state))
+        });
     }
     pb::NodeState {
         id: member.id.0.into(),
-        address: if said.address.is_empty() { member.address.to_string() } else { said.address },
-        whole,
-        silent_ms: seen.silent.map(|silent| u64::try_from(silent.as_millis()).unwrap_or(u64::MAX)),
-        clock_ms: seen.clock_ms,
-        version: said.version,
-        behind,
-        groups_missing: u32::try_from(missing).unwrap_or(u32::MAX),
-        groups: u32::try_from(used.len()).unwrap_or(u32::MAX),
-        waits_for,
+        address: if reported.address.is_empty() { member.address.to_string() } else { reported.address },
+        whole: is_synced,
+        silent_ms: peer.silence.map(|silence| u64::try_from(silence.as_millis()).unwrap_or(u64::MAX)),
+        clock_ms: peer.clock_offset_ms,
+        version: reported.version,
+        behind: lag_entries,
+        groups_missing: u32::try_from(missing_groups).unwrap_or(u32::MAX),
+        groups: u32::try_from(used_groups.len()).unwrap_or(u32::MAX),
+        waits_for: blockers,
         drained: member.drained,
-        cannot_store: said.cannot_store,
-        lacks: said.lacks,
-        troubles: said.troubles,
-        processes: said.table.into_iter().flat_map(|table| table.instances).map(shown).collect(),
+        cannot_store: reported.cannot_store,
+        lacks: reported.lacks,
+        troubles: reported.troubles,
+        processes: reported.table.into_iter().flat_map(|table| table.instances).map(public_fields).collect(),
         ..pb::NodeState::default()
     }
 }
 
 /// The fields of a process that operators see. Its sockets are left out, because they cannot be reached from other nodes.
-fn shown(row: Instance) -> Instance {
+fn public_fields(row: Instance) -> Instance {
     Instance { name: row.name, generation: row.generation, state: row.state, crash_loop: row.crash_loop, ..Instance::default() }
 }
 
@@ -104,67 +122,78 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_says_how_far_its_copies_are_and_what_is_wrong() {
-        let member = Member { id: NodeId(2), address: "10.0.0.2:11110".into(), born: 1, whole: false, drained: false, losses: 0 };
-        let ours = State { applied: vec![10, 20, 0, 30], state_bytes: 5 << 30, ..State::default() };
-        let seen = |said: State| Seen { said: Some(said), silent: Some(Duration::from_millis(80)), ..Seen::default() };
-        let of = |member: &Member, unasked, seen: &Seen| {
-            state(member, unasked, seen, [cuts(member, seen, NodeId(1)), waits(seen)].concat(), &ours)
+    fn state_shows_snapshot_progress_and_problems() {
+        let member =
+            Member { id: NodeId(2), address: "10.0.0.2:11110".into(), join_nonce: 1, is_synced: false, drained: false, session_losses: 0 };
+        let local_state = State { applied: vec![10, 20, 0, 30], state_bytes: 5 << 30, ..State::default() };
+        let status =
+            |reported: State| PeerStatus { last_state: Some(reported), silence: Some(Duration::from_millis(80)), ..PeerStatus::default() };
+        let describe = |member: &Member, groups_without_vote, status: &PeerStatus| {
+            node_state(
+                member,
+                groups_without_vote,
+                status,
+                [connection_problems(member, status, NodeId(1)), persistent_problems(status)].concat(),
+                &local_state,
+            )
         };
-        let half = of(&member, 0, &seen(State { applied: vec![10, 15], version: "1".into(), state_bytes: 2 << 30, ..State::default() }));
-        assert_eq!((half.behind, half.groups_missing, half.groups, half.silent_ms), (35, 1, 3, Some(80)));
-        assert_eq!(half.waits_for, ["gets its copies: 40 %"]);
-        let cut = State { unreached: HashMap::from([(1, "connection refused".to_owned())]), ..State::default() };
-        let cut = Seen { clock_ms: -9_000, unreached: "no answer".into(), ..seen(cut) };
-        let mute = of(&Member { whole: true, ..member.clone() }, 2, &seen(State::default()));
-        assert!(!mute.whole && mute.waits_for == ["gets its votes"]);
-        let cut = of(&Member { whole: true, ..member.clone() }, 0, &cut);
+        let half_synced =
+            describe(&member, 0, &status(State { applied: vec![10, 15], version: "1".into(), state_bytes: 2 << 30, ..State::default() }));
+        assert_eq!((half_synced.behind, half_synced.groups_missing, half_synced.groups, half_synced.silent_ms), (35, 1, 3, Some(80)));
+        assert_eq!(half_synced.waits_for, ["gets its copies: 40 %"]);
+        let partitioned = State { unreached: HashMap::from([(1, "connection refused".to_owned())]), ..State::default() };
+        let partitioned = PeerStatus { clock_offset_ms: -9_000, connect_error: "no answer".into(), ..status(partitioned) };
+        let non_voter = describe(&Member { is_synced: true, ..member.clone() }, 2, &status(State::default()));
+        assert!(!non_voter.whole && non_voter.waits_for == ["gets its votes"]);
+        let partitioned = describe(&Member { is_synced: true, ..member.clone() }, 0, &partitioned);
         assert_eq!(
-            cut.waits_for,
+            partitioned.waits_for,
             [
                 "is not reached at 10.0.0.2:11110: no answer",
                 "does not reach node 1: connection refused",
                 "its clock is wrong, or ours: set both by NTP"
             ]
         );
-        assert_eq!(of(&member, 0, &Seen::default()).silent_ms, None);
+        assert_eq!(describe(&member, 0, &PeerStatus::default()).silent_ms, None);
     }
 
     #[test]
-    fn a_node_that_sends_clients_to_another_one_is_named() {
+    fn reports_node_that_advertises_another_nodes_address() {
         let member = |id: u16| Member {
             id: NodeId(id),
             address: format!("10.0.0.{id}:11110").into(),
-            born: 1,
-            whole: true,
+            join_nonce: 1,
+            is_synced: true,
             drained: false,
-            losses: 0,
+            session_losses: 0,
         };
         let all = [member(1), member(2), member(3)];
-        let told = |clients: &str, address: &str| {
-            let said = State { clients: clients.into(), address: address.into(), ..State::default() };
-            leads_to(&all[1], |id| (id == NodeId(2)).then(|| said.clone()), &all)
+        let problem_for = |clients: &str, address: &str| {
+            let reported = State { clients: clients.into(), address: address.into(), ..State::default() };
+            foreign_address_problem(&all[1], |id| (id == NodeId(2)).then(|| reported.clone()), &all)
         };
-        assert!(told("10.0.0.1:5100", "").is_some_and(|text| text.starts_with("tells clients the address of node 1")));
+        assert!(problem_for("10.0.0.1:5100", "").is_some_and(|text| text.starts_with("tells clients the address of node 1")));
         for (clients, address) in [("10.0.0.2:5100", ""), ("im.example.com:5100", ""), ("", ""), ("10.0.0.1:5200", "10.0.0.1:11120")] {
-            assert_eq!(told(clients, address), None, "{clients} {address}");
+            assert_eq!(problem_for(clients, address), None, "{clients} {address}");
         }
     }
 
     #[test]
-    fn a_gateway_that_the_node_that_serves_does_not_know_gets_nothing() {
-        let gateway = |incarnation, state: RowState| {
+    fn gateway_unknown_to_serving_node_is_unserved() {
+        let gateway = |incarnation, state: InstanceState| {
             let row = Instance { name: "gateway@0".into(), incarnation, state: state.into(), ..Instance::default() };
             let table = Table { instances: vec![row], ..Table::default() };
-            Seen { said: Some(State { table: Some(table), ..State::default() }), ..Seen::default() }
+            PeerStatus { last_state: Some(State { table: Some(table), ..State::default() }), ..PeerStatus::default() }
         };
-        let home = |gateways: &[(u32, u64)]| {
+        let serving_peer = |gateways: &[(u32, u64)]| {
             let gateways = gateways.iter().copied().collect();
-            Seen { said: Some(State { gateways, ..State::default() }), ..Seen::default() }
+            PeerStatus { last_state: Some(State { gateways, ..State::default() }), ..PeerStatus::default() }
         };
-        let lacks = |life, known: &[(u32, u64)]| gets_nothing(NodeId(2), &gateway(life, RowState::Ready), &home(known));
-        assert!(!lacks(7, &[(2, 7), (3, 9)]) && lacks(8, &[(2, 7), (3, 9)]) && lacks(7, &[(3, 9)]));
-        assert!(!lacks(7, &[]), "an older program does not report its gateways");
-        assert!(!gets_nothing(NodeId(2), &gateway(8, RowState::Starting), &home(&[(2, 7)])), "it takes no clients yet");
+        let is_unserved = |incarnation, served_gateways: &[(u32, u64)]| {
+            is_gateway_unserved(NodeId(2), &gateway(incarnation, InstanceState::Ready), &serving_peer(served_gateways))
+        };
+        assert!(!is_unserved(7, &[(2, 7), (3, 9)]) && is_unserved(8, &[(2, 7), (3, 9)]) && is_unserved(7, &[(3, 9)]));
+        assert!(!is_unserved(7, &[]), "an older program does not report its gateways");
+        assert!(!is_gateway_unserved(NodeId(2), &gateway(8, InstanceState::Starting), &serving_peer(&[(2, 7)])), "it takes no clients yet");
     }
 }

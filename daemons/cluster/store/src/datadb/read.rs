@@ -5,11 +5,11 @@ use rocksdb::{DBRawIteratorWithThreadMode, ErrorKind, ReadOptions, ReadTier};
 
 use super::DataDb;
 use crate::cf::Cf;
-use crate::engine::Db;
 use crate::error::StoreError;
 use crate::fault::IoPoint;
 use crate::keys::{self, GroupId, SysKind};
-use crate::limits::IN_MEMORY_BYTES_MAX;
+use crate::limits::MEMORY_READ_BYTES_MAX;
+use crate::rocksdb_options::Db;
 
 /// Order in which [`DataDb::range`] returns rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,29 +20,29 @@ pub enum Direction {
     Backward,
 }
 
-/// Tells [`DataDb::skip`] where to continue.
+/// Tells [`DataDb::scan_with_seek`] where to continue.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
+pub enum ScanStep {
     /// The next row.
     Next,
     /// The first row that is not below this key.
-    To(Vec<u8>),
+    Seek(Vec<u8>),
     /// The search ends.
-    End,
+    Stop,
 }
 
 /// Error of a failed read.
-fn unread(error: rocksdb::Error) -> StoreError {
+fn read_error(error: rocksdb::Error) -> StoreError {
     if error.kind() == ErrorKind::Incomplete { StoreError::NotInMemory } else { StoreError::Read(error.into()) }
 }
 
 impl DataDb {
-    fn reading(&self) -> ReadOptions {
-        let mut read = ReadOptions::default();
-        if self.only_memory {
-            read.set_read_tier(ReadTier::BlockCache);
+    fn read_options(&self) -> ReadOptions {
+        let mut options = ReadOptions::default();
+        if self.is_memory_only {
+            options.set_read_tier(ReadTier::BlockCache);
         }
-        read
+        options
     }
 
     /// Groups with applied entries, in ascending order.
@@ -52,7 +52,7 @@ impl DataDb {
     pub fn applied_groups(&self) -> Result<Vec<GroupId>, StoreError> {
         let first = keys::sys(SysKind::Applied, GroupId(0));
         let rows = self.range(Cf::Sys, first, keys::prefix_end(&first[..1]), Direction::Forward, usize::MAX)?;
-        rows.iter().map(|(key, _)| keys::sys_decode(key).map(|(_, group)| group).ok_or(StoreError::Shape { what: "sys key" })).collect()
+        rows.iter().map(|(key, _)| keys::sys_decode(key).map(|(_, group)| group).ok_or(StoreError::Malformed { what: "sys key" })).collect()
     }
 
     /// Row of a key.
@@ -60,8 +60,8 @@ impl DataDb {
     /// # Errors
     /// [`StoreError::Read`].
     pub fn get(&self, cf: Cf, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, StoreError> {
-        self.fault(IoPoint::Read, StoreError::Read)?;
-        let row = self.inner.db.get_pinned_cf_opt(self.family(cf), key, &self.reading()).map_err(unread)?;
+        self.check_fault(IoPoint::Read, StoreError::Read)?;
+        let row = self.inner.db.get_pinned_cf_opt(self.cf_handle(cf), key, &self.read_options()).map_err(read_error)?;
         Ok(row.map(|row| Bytes::copy_from_slice(&row)))
     }
 
@@ -70,17 +70,17 @@ impl DataDb {
     /// # Errors
     /// [`StoreError::Read`] if any of the reads has failed.
     pub fn multi_get<K: AsRef<[u8]>>(&self, cf: Cf, keys: &[K]) -> Result<Vec<Option<Bytes>>, StoreError> {
-        if self.only_memory {
+        if self.is_memory_only {
             // For rows that are only on disk, RocksDB would return empty values here.
             return keys.iter().map(|key| self.get(cf, key)).collect();
         }
-        self.fault(IoPoint::Read, StoreError::Read)?;
-        let rows = self.inner.db.batched_multi_get_cf(self.family(cf), keys.iter().map(AsRef::as_ref), false);
-        let read = |row: Result<Option<rocksdb::DBPinnableSlice<'_>>, rocksdb::Error>| match row {
+        self.check_fault(IoPoint::Read, StoreError::Read)?;
+        let rows = self.inner.db.batched_multi_get_cf(self.cf_handle(cf), keys.iter().map(AsRef::as_ref), false);
+        let to_bytes = |row: Result<Option<rocksdb::DBPinnableSlice<'_>>, rocksdb::Error>| match row {
             Ok(row) => Ok(row.map(|row| Bytes::copy_from_slice(&row))),
             Err(error) => Err(StoreError::Read(error.into())),
         };
-        rows.into_iter().map(read).collect()
+        rows.into_iter().map(to_bytes).collect()
     }
 
     /// Rows with `from <= key < to` in the given direction, at most `limit`.
@@ -99,76 +99,82 @@ impl DataDb {
         if limit == 0 {
             return Ok(rows);
         }
-        self.visit(cf, from.as_ref(), to.as_ref(), direction, |key, value| {
+        self.scan(cf, from.as_ref(), to.as_ref(), direction, |key, value| {
             rows.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
             rows.len() < limit
         })?;
         Ok(rows)
     }
 
-    /// Passes each row with `from <= key < to` to `row`, until it returns `false`. Later writes are not visible.
+    /// Passes each row with `from <= key < to` to `on_row`, until it returns `false`. Later writes are not visible.
     ///
     /// # Errors
     /// [`StoreError::Read`].
-    pub fn visit(
+    pub fn scan(
         &self,
         cf: Cf,
         from: &[u8],
         to: &[u8],
         direction: Direction,
-        mut row: impl FnMut(&[u8], &[u8]) -> bool,
+        mut on_row: impl FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), StoreError> {
-        let Some(mut rows) = self.rows(cf, from, to)? else { return Ok(()) };
+        let Some(mut iter) = self.range_iter(cf, from, to)? else { return Ok(()) };
         match direction {
-            Direction::Forward => rows.seek_to_first(),
-            Direction::Backward => rows.seek_to_last(),
+            Direction::Forward => iter.seek_to_first(),
+            Direction::Backward => iter.seek_to_last(),
         }
         let mut bytes = 0;
-        while let Some((key, value)) = rows.item() {
+        while let Some((key, value)) = iter.item() {
             bytes += value.len();
-            if self.only_memory && bytes > IN_MEMORY_BYTES_MAX {
+            if self.is_memory_only && bytes > MEMORY_READ_BYTES_MAX {
                 return Err(StoreError::NotInMemory);
             }
-            if !row(key, value) {
+            if !on_row(key, value) {
                 return Ok(());
             }
             match direction {
-                Direction::Forward => rows.next(),
-                Direction::Backward => rows.prev(),
+                Direction::Forward => iter.next(),
+                Direction::Backward => iter.prev(),
             }
         }
-        rows.status().map_err(unread)
+        iter.status().map_err(read_error)
     }
 
-    /// Like [`DataDb::visit`] in forward direction, but `row` may skip rows. Each skip costs one seek, regardless of the number of skipped rows.
+    /// Like [`DataDb::scan`] in forward direction, but `on_row` may skip rows. Each skip costs one seek, regardless of the number of skipped rows.
     ///
     /// # Errors
     /// [`StoreError::Read`].
-    pub fn skip(&self, cf: Cf, from: &[u8], to: &[u8], mut row: impl FnMut(&[u8], &[u8]) -> Step) -> Result<(), StoreError> {
-        let Some(mut rows) = self.rows(cf, from, to)? else { return Ok(()) };
-        rows.seek_to_first();
-        while let Some((key, value)) = rows.item() {
-            match row(key, value) {
-                Step::Next => rows.next(),
-                Step::To(key) => rows.seek(key),
-                Step::End => return Ok(()),
+    pub fn scan_with_seek(
+        &self,
+        cf: Cf,
+        from: &[u8],
+        to: &[u8],
+        mut on_row: impl FnMut(&[u8], &[u8]) -> ScanStep,
+    ) -> Result<(), StoreError> {
+        let Some(mut iter) = self.range_iter(cf, from, to)? else { return Ok(()) };
+        iter.seek_to_first();
+        while let Some((key, value)) = iter.item() {
+            match on_row(key, value) {
+                ScanStep::Next => iter.next(),
+                ScanStep::Seek(key) => iter.seek(key),
+                ScanStep::Stop => return Ok(()),
             }
         }
-        rows.status().map_err(unread)
+        iter.status().map_err(read_error)
     }
 
     /// Iterator over the rows with `from <= key < to`. `None`: the range is empty.
-    fn rows(&self, cf: Cf, from: &[u8], to: &[u8]) -> Result<Option<DBRawIteratorWithThreadMode<'_, Db>>, StoreError> {
-        self.fault(IoPoint::Read, StoreError::Read)?;
+    fn range_iter(&self, cf: Cf, from: &[u8], to: &[u8]) -> Result<Option<DBRawIteratorWithThreadMode<'_, Db>>, StoreError> {
+        self.check_fault(IoPoint::Read, StoreError::Read)?;
         if from >= to {
             return Ok(None);
         }
-        let mut read = self.reading();
-        read.set_iterate_lower_bound(from);
-        read.set_iterate_upper_bound(to);
+        let mut options = self.read_options();
+        options.set_iterate_lower_bound(from);
+        options.set_iterate_upper_bound(to);
         // Ranges may cover several prefixes of `msg`. Without this option RocksDB guarantees the order only within one prefix.
-        read.set_total_order_seek(true);
-        Ok(Some(self.inner.db.raw_iterator_cf_opt(self.family(cf), read)))
+        options.set_total_order_seek(true);
+        Ok(Some(self.inner.db.raw_iterator_cf_opt(self.cf_handle(cf), options)))
     }
 }
 
@@ -179,7 +185,7 @@ mod tests {
     use crate::options::Options;
 
     #[test]
-    fn a_read_in_memory_does_not_wait_for_the_disk() {
+    fn memory_only_read_fails_instead_of_reading_disk() {
         let dir = tempfile::tempdir().unwrap();
         let fill = |db: &DataDb| {
             let mut batch = Batch::new();
@@ -197,17 +203,17 @@ mod tests {
         let all = [Some(1), Some(2), Some(9)];
         let db = DataDb::open(dir.path(), &Options::default()).unwrap();
         fill(&db);
-        assert_eq!(read(&db.in_memory()), all, "not flushed yet");
+        assert_eq!(read(&db.memory_only()), all, "not flushed yet");
         db.flush().unwrap();
         drop(db);
         let db = DataDb::open(dir.path(), &Options::default()).unwrap();
-        assert_eq!(read(&db.in_memory()), [None; 3], "only on disk");
+        assert_eq!(read(&db.memory_only()), [None; 3], "only on disk");
         assert_eq!(read(&db), all);
-        assert_eq!(read(&db.in_memory()), all, "read before");
+        assert_eq!(read(&db.memory_only()), all, "read before");
 
         let mut batch = Batch::new();
-        batch.put(Cf::Meta, [3], vec![0; IN_MEMORY_BYTES_MAX]);
+        batch.put(Cf::Meta, [3], vec![0; MEMORY_READ_BYTES_MAX]);
         db.write(&batch).unwrap();
-        assert_eq!(read(&db.in_memory()), [Some(1), Some(2), None], "too much for a thread that must not wait");
+        assert_eq!(read(&db.memory_only()), [Some(1), Some(2), None], "too much for a thread that must not wait");
     }
 }

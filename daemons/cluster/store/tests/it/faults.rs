@@ -7,8 +7,8 @@ use std::sync::mpsc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use wk_store::{
-    Batch, Cf, DataDb, Direction, Durability, Faults, GroupId, IoPoint, LogBackend, LogItem, LogWrite, LogWriter, MemoryLog, MetaTag,
-    Options, RaftDb, StoreError, WriterOptions,
+    Batch, Cf, DataDb, Direction, Durability, FaultInjector, GroupId, IoPoint, LogBackend, LogItem, LogWrite, LogWriter, MemoryLog,
+    MetaTag, Options, RaftDb, StoreError, WriterOptions,
 };
 
 /// Fails the next call at the armed [`IoPoint`].
@@ -21,7 +21,7 @@ impl FailNext {
     }
 }
 
-impl Faults for FailNext {
+impl FaultInjector for FailNext {
     fn check(&self, point: IoPoint) -> io::Result<()> {
         let mut armed = self.0.lock();
         if *armed == Some(point) {
@@ -70,18 +70,18 @@ fn log_reads_report_failures() {
 }
 
 /// A failed write or sync calls the fatal handler before any callback runs, and stops the writer.
-fn fails_fatally(backend: Arc<dyn LogBackend>, faults: &FailNext, point: IoPoint) {
-    let (events, seen) = mpsc::sync_channel(1024);
+fn assert_fails_fatally(backend: Arc<dyn LogBackend>, faults: &FailNext, point: IoPoint) {
+    let (events, events_rx) = mpsc::sync_channel(1024);
     let fatal_events = events.clone();
-    let options = WriterOptions { fatal: Box::new(move |_| assert!(fatal_events.send("fatal").is_ok())), ..WriterOptions::default() };
+    let options = WriterOptions { on_fatal: Box::new(move |_| assert!(fatal_events.send("fatal").is_ok())), ..WriterOptions::default() };
     let writer = LogWriter::start(backend, options).unwrap();
     faults.arm(point);
     let mut write = LogWrite::new(GroupId(1), Durability::Synced);
     write.entries.push((0, Bytes::from_static(b"x")));
     let done = Box::new(move |result: Result<(), StoreError>| assert!(events.send(if result.is_ok() { "ok" } else { "failed" }).is_ok()));
     writer.try_submit(LogItem { write: write.clone(), done: Some(done) }).unwrap();
-    assert_eq!(seen.recv().unwrap(), "fatal");
-    assert_eq!(seen.recv().unwrap(), "failed");
+    assert_eq!(events_rx.recv().unwrap(), "fatal");
+    assert_eq!(events_rx.recv().unwrap(), "failed");
     assert!(writer.try_submit(LogItem { write, done: None }).is_err(), "nothing is written after a failure");
 }
 
@@ -89,15 +89,15 @@ fn fails_fatally(backend: Arc<dyn LogBackend>, faults: &FailNext, point: IoPoint
 fn failed_log_write_or_sync_is_fatal() {
     for point in [IoPoint::LogWrite, IoPoint::LogSync] {
         let faults = Arc::new(FailNext::default());
-        fails_fatally(Arc::new(MemoryLog::new(faults.clone())), &faults, point);
+        assert_fails_fatally(Arc::new(MemoryLog::new(faults.clone())), &faults, point);
         let dir = tempfile::tempdir().unwrap();
         let db = RaftDb::open(dir.path(), &Options::default().with_faults(faults.clone())).unwrap();
-        fails_fatally(Arc::new(db), &faults, point);
+        assert_fails_fatally(Arc::new(db), &faults, point);
     }
 }
 
 #[test]
-fn crash_keeps_a_prefix_of_what_was_not_synced() {
+fn crash_keeps_a_prefix_of_unsynced_writes() {
     let log = MemoryLog::default();
     let group = GroupId(4);
     let write = |index: u64, durability| {
@@ -108,7 +108,7 @@ fn crash_keeps_a_prefix_of_what_was_not_synced() {
     write(0, Durability::Synced);
     write(1, Durability::Lazy);
     write(2, Durability::Lazy);
-    assert_eq!(log.unsynced(), 2);
-    let last = |keep| log.crash(keep).bounds(group, 0).unwrap().unwrap().last;
+    assert_eq!(log.unsynced_batches(), 2);
+    let last = |unsynced_kept| log.crash(unsynced_kept).bounds(group, 0).unwrap().unwrap().last;
     assert_eq!([last(0), last(1), last(2)], [0, 1, 2]);
 }

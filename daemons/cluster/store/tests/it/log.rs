@@ -16,7 +16,7 @@ fn remove(log: &dyn LogBackend, group: GroupId, range: std::ops::Range<u64>) {
     log.write(&[&write], Durability::Lazy).unwrap();
 }
 
-fn behaves(log: &dyn LogBackend) {
+fn assert_backend_contract(log: &dyn LogBackend) {
     let group = GroupId(7);
     fill(log, GroupId(6), 0..3);
     fill(log, group, 0..100);
@@ -36,11 +36,11 @@ fn behaves(log: &dyn LogBackend) {
 }
 
 #[test]
-fn both_backends_keep_entries_alike() {
+fn both_backends_satisfy_the_contract() {
     let dir = tempfile::tempdir().unwrap();
-    behaves(&MemoryLog::default());
+    assert_backend_contract(&MemoryLog::default());
     let db = RaftDb::open(dir.path(), &Options::default()).unwrap();
-    behaves(&db);
+    assert_backend_contract(&db);
     assert_eq!(db.groups().unwrap(), [GroupId(6), GroupId(7), GroupId(8)]);
 }
 

@@ -8,7 +8,7 @@ use wk_store::{
     Durability, GroupId, LogBackend, LogBounds, LogItem, LogWrite, LogWriter, MemoryLog, MetaTag, StoreError, SubmitError, WriterOptions,
 };
 
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn item(index: u64, durability: Durability, done: Option<mpsc::SyncSender<u64>>) -> LogItem {
     let mut write = LogWrite::new(GroupId(1), durability);
@@ -18,24 +18,24 @@ fn item(index: u64, durability: Durability, done: Option<mpsc::SyncSender<u64>>)
             if result.is_ok() {
                 done.send(index).ok();
             }
-        }) as wk_store::LogDone
+        }) as wk_store::LogCallback
     });
     LogItem { write, done }
 }
 
 /// A log whose writes block until the test allows them.
 #[derive(Debug)]
-struct Gate {
+struct GatedLog {
     log: MemoryLog,
-    open: Mutex<mpsc::Receiver<()>>,
-    batches: Mutex<Vec<usize>>,
+    permits: Mutex<mpsc::Receiver<()>>,
+    batch_sizes: Mutex<Vec<usize>>,
 }
 
-impl LogBackend for Gate {
+impl LogBackend for GatedLog {
     fn write(&self, writes: &[&LogWrite], durability: Durability) -> Result<(), StoreError> {
         // Once the sender is dropped, writes no longer block.
-        self.open.lock().recv().ok();
-        self.batches.lock().push(writes.len());
+        self.permits.lock().recv().ok();
+        self.batch_sizes.lock().push(writes.len());
         self.log.write(writes, durability)
     }
 
@@ -51,96 +51,96 @@ impl LogBackend for Gate {
         self.log.meta(group, tag)
     }
 
-    fn bytes(&self, group: GroupId, from: u64) -> u64 {
-        self.log.bytes(group, from)
+    fn bytes_since(&self, group: GroupId, from: u64) -> u64 {
+        self.log.bytes_since(group, from)
     }
 }
 
-fn gate() -> (Arc<Gate>, mpsc::SyncSender<()>) {
-    let (permit, open) = mpsc::sync_channel(1024);
-    (Arc::new(Gate { log: MemoryLog::default(), open: Mutex::new(open), batches: Mutex::default() }), permit)
+fn gated_log() -> (Arc<GatedLog>, mpsc::SyncSender<()>) {
+    let (permit, permits) = mpsc::sync_channel(1024);
+    (Arc::new(GatedLog { log: MemoryLog::default(), permits: Mutex::new(permits), batch_sizes: Mutex::default() }), permit)
 }
 
 #[test]
-fn a_write_that_hangs_shows() {
-    let (gate, permit) = gate();
+fn stats_show_a_hanging_write() {
+    let (gate, permit) = gated_log();
     let writer = LogWriter::start(gate, WriterOptions::default()).unwrap();
-    assert_eq!(writer.stats().writing, Duration::ZERO);
-    let (done, seen) = mpsc::sync_channel(1);
+    assert_eq!(writer.stats().current_write_time, Duration::ZERO);
+    let (done, done_rx) = mpsc::sync_channel(1);
     writer.try_submit(item(0, Durability::Synced, Some(done))).unwrap();
-    let began = Instant::now();
-    while writer.stats().writing < Duration::from_millis(20) {
-        assert!(began.elapsed() < DEADLINE, "the stats do not show the running write");
+    let started = Instant::now();
+    while writer.stats().current_write_time < Duration::from_millis(20) {
+        assert!(started.elapsed() < TIMEOUT, "the stats do not show the running write");
         std::thread::yield_now();
     }
     drop(permit);
-    seen.recv_timeout(DEADLINE).unwrap();
-    assert_eq!(writer.stats().writing, Duration::ZERO);
+    done_rx.recv_timeout(TIMEOUT).unwrap();
+    assert_eq!(writer.stats().current_write_time, Duration::ZERO);
 }
 
 #[test]
-fn one_sync_takes_everything_queued_in_order() {
-    let (gate, permit) = gate();
+fn queued_items_share_one_sync_in_order() {
+    let (gate, permit) = gated_log();
     let writer = LogWriter::start(gate.clone(), WriterOptions::default()).unwrap();
-    let (done, seen) = mpsc::sync_channel(1024);
+    let (done, done_rx) = mpsc::sync_channel(1024);
     for index in 0..100 {
         writer.try_submit(item(index, Durability::Synced, Some(done.clone()))).unwrap();
     }
     drop(permit);
-    let order: Vec<u64> = (0..100).map(|_| seen.recv_timeout(DEADLINE).unwrap()).collect();
+    let order: Vec<u64> = (0..100).map(|_| done_rx.recv_timeout(TIMEOUT).unwrap()).collect();
     assert_eq!(order, (0..100).collect::<Vec<_>>());
-    let batches = gate.batches.lock().clone();
-    assert!(batches.len() <= 2, "at most two batches are expected: {batches:?}");
+    let batch_sizes = gate.batch_sizes.lock().clone();
+    assert!(batch_sizes.len() <= 2, "at most two batches are expected: {batch_sizes:?}");
     assert_eq!(writer.stats().items, 100);
 }
 
 #[test]
-fn full_queue_refuses_and_waiting_callers_get_in() {
-    let (gate, permit) = gate();
+fn full_queue_refuses_try_submit_and_blocks_submit() {
+    let (gate, permit) = gated_log();
     let options = WriterOptions { queue_items_max: 2, batch_items_max: 2, ..WriterOptions::default() };
     let writer = LogWriter::start(gate, options).unwrap();
-    let (done, seen) = mpsc::sync_channel(1024);
+    let (done, done_rx) = mpsc::sync_channel(1024);
     // The writer holds at most one batch of two items, and two more fit in the queue. So the fifth item never fits.
     let refused =
         (0..5).filter(|index| matches!(writer.try_submit(item(*index, Durability::Synced, Some(done.clone()))), Err(SubmitError::Full(_))));
     assert!(refused.count() >= 1);
     assert!(writer.stats().refused >= 1);
-    let waiting = writer.clone();
-    let late = std::thread::spawn(move || {
+    let blocked_writer = writer.clone();
+    let submitter = std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        runtime.block_on(waiting.submit(item(99, Durability::Synced, Some(done)))).unwrap();
+        runtime.block_on(blocked_writer.submit(item(99, Durability::Synced, Some(done)))).unwrap();
     });
     drop(permit);
-    late.join().unwrap();
-    assert!(seen.iter().any(|index| index == 99), "the waiting item was written");
+    submitter.join().unwrap();
+    assert!(done_rx.iter().any(|index| index == 99), "the waiting item was written");
 }
 
 #[test]
-fn lazy_items_ride_with_the_next_synced_one() {
+fn lazy_items_are_written_with_the_next_sync() {
     let log = MemoryLog::default();
-    let options = WriterOptions { lazy_max: Duration::from_secs(3600), ..WriterOptions::default() };
+    let options = WriterOptions { lazy_delay_max: Duration::from_secs(3600), ..WriterOptions::default() };
     let writer = LogWriter::start(Arc::new(log.clone()), options).unwrap();
-    let (done, seen) = mpsc::sync_channel(1024);
+    let (done, done_rx) = mpsc::sync_channel(1024);
     writer.try_submit(item(0, Durability::Lazy, Some(done.clone()))).unwrap();
     writer.try_submit(item(1, Durability::Synced, Some(done))).unwrap();
-    assert_eq!(seen.recv_timeout(DEADLINE).unwrap(), 0);
-    assert_eq!(seen.recv_timeout(DEADLINE).unwrap(), 1);
-    assert_eq!((log.syncs(), log.unsynced()), (1, 0));
+    assert_eq!(done_rx.recv_timeout(TIMEOUT).unwrap(), 0);
+    assert_eq!(done_rx.recv_timeout(TIMEOUT).unwrap(), 1);
+    assert_eq!((log.sync_count(), log.unsynced_batches()), (1, 0));
 }
 
 #[test]
-fn lazy_items_do_not_wait_for_ever() {
+fn lazy_items_are_synced_after_max_delay() {
     let log = MemoryLog::default();
-    let options = WriterOptions { lazy_max: Duration::from_millis(5), ..WriterOptions::default() };
+    let options = WriterOptions { lazy_delay_max: Duration::from_millis(5), ..WriterOptions::default() };
     let writer = LogWriter::start(Arc::new(log.clone()), options).unwrap();
-    let (done, seen) = mpsc::sync_channel(1024);
+    let (done, done_rx) = mpsc::sync_channel(1024);
     writer.try_submit(item(0, Durability::Lazy, Some(done))).unwrap();
-    assert_eq!(seen.recv_timeout(DEADLINE).unwrap(), 0);
-    assert_eq!((log.syncs(), log.unsynced()), (1, 0), "the lazy item was synced");
+    assert_eq!(done_rx.recv_timeout(TIMEOUT).unwrap(), 0);
+    assert_eq!((log.sync_count(), log.unsynced_batches()), (1, 0), "the lazy item was synced");
 }
 
 #[test]
-fn stop_writes_what_is_queued_and_refuses_the_rest() {
+fn stop_drains_the_queue_and_refuses_new_items() {
     let log = MemoryLog::default();
     let writer = LogWriter::start(Arc::new(log.clone()), WriterOptions::default()).unwrap();
     for index in 0..10 {

@@ -1,4 +1,4 @@
-//! Serializes a connection for a handover, in which a new gateway program replaces this one in the same process. The code destructures each struct,
+//! Serializes a connection for a reexec, in which a new gateway program replaces this one in the same process. The code destructures each struct,
 //! so a new field causes a compile error until it is serialized or explicitly ignored.
 
 use wk_proto::gateway::v1 as pb;
@@ -7,24 +7,24 @@ use wk_wire::Version;
 use wk_wire::jsonrpc::{Dialect, Splitter};
 use wk_wire::limits::JSON_BYTES_MAX;
 
-use super::{Conn, Parked, Stage, Standing};
-use crate::exchange::{At, Transport};
+use super::{Conn, ParkedFrames, Registration, Stage};
+use crate::messages::{ConnLocation, Transport};
 use crate::reactor::ws;
-use crate::traffic::{Flow, Traffic};
+use crate::traffic::{FlowCounters, Traffic};
 
 /// A stage is serialized as its index in this array. Other releases use the same indexes, so add new stages at the end.
 const STAGES: [Stage; 8] =
-    [Stage::Start, Stage::Upgrade, Stage::Detect, Stage::Login, Stage::Waiting, Stage::Open, Stage::Kicked, Stage::Ended];
-const STANDINGS: [Standing; 3] = [Standing::New, Standing::NoRoom, Standing::Known];
-const LISTENERS: [Transport; 4] = [Transport::Tcp, Transport::Ws, Transport::Tls, Transport::Wss];
+    [Stage::Start, Stage::Upgrade, Stage::Detect, Stage::AwaitingConnect, Stage::AwaitingConnack, Stage::Open, Stage::Kicked, Stage::Ended];
+const REGISTRATIONS: [Registration; 3] = [Registration::Unregistered, Registration::OverFdLimit, Registration::Registered];
+const TRANSPORTS: [Transport; 4] = [Transport::Tcp, Transport::Ws, Transport::Tls, Transport::Wss];
 
 /// Index of a value in the list of all values.
-fn number<T: PartialEq>(all: &[T], value: &T) -> u32 {
-    all.iter().position(|other| other == value).and_then(|at| u32::try_from(at).ok()).unwrap_or(u32::MAX)
+fn index_of<T: PartialEq>(all: &[T], value: &T) -> u32 {
+    all.iter().position(|other| other == value).and_then(|index| u32::try_from(index).ok()).unwrap_or(u32::MAX)
 }
 
-fn by_number<T: Copy>(all: &[T], number: u32) -> Option<T> {
-    all.get(usize::try_from(number).ok()?).copied()
+fn from_index<T: Copy>(all: &[T], index: u32) -> Option<T> {
+    all.get(usize::try_from(index).ok()?).copied()
 }
 
 impl Conn {
@@ -32,47 +32,47 @@ impl Conn {
     /// pending output is already encrypted. Restoring the session switches it back to TLS.
     pub(in crate::reactor) fn pack(&self) -> pb::ClientState {
         let Self {
-            at,
+            location,
             stage,
-            listener,
+            transport,
             json,
-            standing,
-            starved: _,
+            registration,
+            awaits_resume: _,
             version,
             dialect,
             bucket: _,
             uid,
             peer,
             tls,
-            put_off: _,
+            handshake_deferred: _,
             is_ws,
             ws,
             splitter,
             input,
             parked,
-            sends_open,
-            sends_open_bytes,
-            recvs_open,
-            subs_open,
+            pending_sends,
+            pending_send_bytes,
+            unacked_recvs,
+            pending_subs,
             traffic,
             accepted_ms,
-            active_ms,
-            pinged_ms,
-            ping_open,
-            close_ms,
+            last_active_ms,
+            last_ping_ms,
+            awaits_pong,
+            close_deadline_ms,
         } = self;
-        let listener = match (listener, tls) {
+        let transport = match (transport, tls) {
             (Transport::Tls, Some(_)) => Transport::Tcp,
             (Transport::Wss, Some(_)) => Transport::Ws,
-            (listener, _) => *listener,
+            (transport, _) => *transport,
         };
-        let parked = parked.as_ref().and_then(|parked| parked.bytes.get(parked.at..)).unwrap_or_default();
+        let parked = parked.as_ref().and_then(|parked| parked.bytes.get(parked.offset..)).unwrap_or_default();
         pb::ClientState {
-            conn: at.conn.0,
-            stage: number(&STAGES, stage),
-            listener: number(&LISTENERS, &listener),
+            conn: location.conn.0,
+            stage: index_of(&STAGES, stage),
+            listener: index_of(&TRANSPORTS, &transport),
             json: *json,
-            standing: number(&STANDINGS, standing),
+            standing: index_of(&REGISTRATIONS, registration),
             version: version.get().into(),
             both_spellings: *dialect == Dialect::Both,
             uid: uid.to_string(),
@@ -82,17 +82,17 @@ impl Conn {
             splits: splitter.is_some(),
             input: input.clone().into(),
             parked: parked.to_vec().into(),
-            sends_open: *sends_open,
-            sends_open_bytes: *sends_open_bytes,
-            recvs_open: (*recvs_open).into(),
-            subs_open: (*subs_open).into(),
+            sends_open: *pending_sends,
+            sends_open_bytes: *pending_send_bytes,
+            recvs_open: (*unacked_recvs).into(),
+            subs_open: (*pending_subs).into(),
             received: Some(pack_flow(traffic.received)),
             sent: Some(pack_flow(traffic.sent)),
             accepted_ms: *accepted_ms,
-            active_ms: *active_ms,
-            pinged_ms: *pinged_ms,
-            ping_open: *ping_open,
-            close_ms: *close_ms,
+            active_ms: *last_active_ms,
+            pinged_ms: *last_ping_ms,
+            ping_open: *awaits_pong,
+            close_ms: *close_deadline_ms,
             // `Slot::pack` sets these fields.
             socket: 0,
             output: bytes::Bytes::new(),
@@ -103,34 +103,34 @@ impl Conn {
         }
     }
 
-    /// Restores a connection at its new location `at`. `None`: the state is invalid.
-    pub(in crate::reactor) fn unpack(state: pb::ClientState, at: At) -> Option<Self> {
+    /// Restores a connection at its new location `location`. `None`: the state is invalid.
+    pub(in crate::reactor) fn unpack(state: pb::ClientState, location: ConnLocation) -> Option<Self> {
         let pb::ClientState {
             conn: _,
             stage,
-            listener,
+            listener: transport,
             json,
-            standing,
+            standing: registration,
             version,
             both_spellings,
             uid,
             peer,
             is_ws,
             ws,
-            splits,
+            splits: has_splitter,
             input,
             parked,
-            sends_open,
-            sends_open_bytes,
-            recvs_open,
-            subs_open,
+            sends_open: pending_sends,
+            sends_open_bytes: pending_send_bytes,
+            recvs_open: unacked_recvs,
+            subs_open: pending_subs,
             received,
             sent,
             accepted_ms,
-            active_ms,
-            pinged_ms,
-            ping_open,
-            close_ms,
+            active_ms: last_active_ms,
+            pinged_ms: last_ping_ms,
+            ping_open: awaits_pong,
+            close_ms: close_deadline_ms,
             socket: _,
             output: _,
             end: _,
@@ -143,47 +143,47 @@ impl Conn {
             None => None,
         };
         Some(Self {
-            at,
-            stage: by_number(&STAGES, stage)?,
-            listener: by_number(&LISTENERS, listener)?,
+            location,
+            stage: from_index(&STAGES, stage)?,
+            transport: from_index(&TRANSPORTS, transport)?,
             json,
-            standing: by_number(&STANDINGS, standing)?,
-            starved: false,
+            registration: from_index(&REGISTRATIONS, registration)?,
+            awaits_resume: false,
             version: Version::negotiate(u8::try_from(version).ok()?),
             dialect: if both_spellings { Dialect::Both } else { Dialect::Camel },
-            bucket: Bucket::of(&uid),
+            bucket: Bucket::for_key(&uid),
             uid: uid.into(),
             peer: peer.parse().ok()?,
             tls: None,
-            put_off: false,
+            handshake_deferred: false,
             is_ws,
             ws,
             // The new splitter examines the input from the start again.
-            splitter: splits.then(|| Box::new(Splitter::new(JSON_BYTES_MAX))),
+            splitter: has_splitter.then(|| Box::new(Splitter::new(JSON_BYTES_MAX))),
             input: input.into(),
-            parked: (!parked.is_empty()).then(|| Box::new(Parked { bytes: parked.into(), at: 0 })),
-            sends_open,
-            sends_open_bytes,
-            recvs_open: u16::try_from(recvs_open).ok()?,
-            subs_open: u16::try_from(subs_open).ok()?,
+            parked: (!parked.is_empty()).then(|| Box::new(ParkedFrames { bytes: parked.into(), offset: 0 })),
+            pending_sends,
+            pending_send_bytes,
+            unacked_recvs: u16::try_from(unacked_recvs).ok()?,
+            pending_subs: u16::try_from(pending_subs).ok()?,
             traffic: Traffic { received: unpack_flow(received), sent: unpack_flow(sent) },
             accepted_ms,
-            active_ms,
-            pinged_ms,
-            ping_open,
-            close_ms,
+            last_active_ms,
+            last_ping_ms,
+            awaits_pong,
+            close_deadline_ms,
         })
     }
 }
 
-fn pack_flow(flow: Flow) -> pb::FlowState {
-    let Flow { msgs, packets, msg_bytes, packet_bytes } = flow;
+fn pack_flow(flow_counters: FlowCounters) -> pb::FlowState {
+    let FlowCounters { msgs, packets, msg_bytes, packet_bytes } = flow_counters;
     pb::FlowState { msgs, packets, msg_bytes, packet_bytes }
 }
 
-fn unpack_flow(state: Option<pb::FlowState>) -> Flow {
+fn unpack_flow(state: Option<pb::FlowState>) -> FlowCounters {
     let pb::FlowState { msgs, packets, msg_bytes, packet_bytes } = state.unwrap_or_default();
-    Flow { msgs, packets, msg_bytes, packet_bytes }
+    FlowCounters { msgs, packets, msg_bytes, packet_bytes }
 }
 
 #[cfg(test)]
@@ -192,31 +192,31 @@ mod tests {
 
     /// If an enum gets a new variant, this test does not compile until the variant has a number.
     #[test]
-    fn numbers_name_all_values() {
+    fn serialized_indexes_cover_all_variants() {
         let stage = |stage: Stage| match stage {
             Stage::Start => 0,
             Stage::Upgrade => 1,
             Stage::Detect => 2,
-            Stage::Login => 3,
-            Stage::Waiting => 4,
+            Stage::AwaitingConnect => 3,
+            Stage::AwaitingConnack => 4,
             Stage::Open => 5,
             Stage::Kicked => 6,
             Stage::Ended => 7,
         };
-        assert!(STAGES.into_iter().enumerate().all(|(at, s)| stage(s) == at && number(&STAGES, &s) as usize == at));
-        let standing = |standing: Standing| match standing {
-            Standing::New => 0,
-            Standing::NoRoom => 1,
-            Standing::Known => 2,
+        assert!(STAGES.into_iter().enumerate().all(|(index, s)| stage(s) == index && index_of(&STAGES, &s) as usize == index));
+        let registration = |registration: Registration| match registration {
+            Registration::Unregistered => 0,
+            Registration::OverFdLimit => 1,
+            Registration::Registered => 2,
         };
-        assert!(STANDINGS.into_iter().enumerate().all(|(at, s)| standing(s) == at));
-        let listener = |listener: Transport| match listener {
+        assert!(REGISTRATIONS.into_iter().enumerate().all(|(index, s)| registration(s) == index));
+        let transport = |transport: Transport| match transport {
             Transport::Tcp => 0,
             Transport::Ws => 1,
             Transport::Tls => 2,
             Transport::Wss => 3,
         };
-        assert!(LISTENERS.into_iter().enumerate().all(|(at, l)| listener(l) == at));
-        assert_eq!(by_number(&STAGES, 8), None);
+        assert!(TRANSPORTS.into_iter().enumerate().all(|(index, l)| transport(l) == index));
+        assert_eq!(from_index(&STAGES, 8), None);
     }
 }

@@ -1,47 +1,47 @@
 //! Checks of the receivers of alerts.
 
-use super::endpoints::{Fault, each, wrong_name, wrong_secret};
-use super::is_http;
-use crate::load::Given;
+use super::endpoints::{FieldError, check_items, check_name, check_secrets};
+use super::is_http_url;
+use crate::load::KeySources;
 use crate::problem::Problem;
 use crate::schema::{AlertKind, AlertReceiver, Config};
 
-pub(super) fn check(config: &Config, given: &Given, problems: &mut Vec<Problem>) {
-    each("alerts.receivers", &config.alerts.receivers, faults, given, problems);
+pub(super) fn check(config: &Config, sources: &KeySources, problems: &mut Vec<Problem>) {
+    check_items("alerts.receivers", &config.alerts.receivers, receiver_errors, sources, problems);
 }
 
-fn faults<'a>(receiver: &'a AlertReceiver, before: &[AlertReceiver]) -> Vec<Fault<'a>> {
-    let (kind, url) = (receiver.takes(), receiver.url.expose());
-    let name = wrong_name(&receiver.name, "receiver", before.iter().map(|other| other.name.as_str()));
-    let wrong_url = if kind == AlertKind::Mail { wrong_mail_server(url) } else { wrong_http(url) };
-    let wrong_secret = match kind {
-        AlertKind::Webhook => wrong_secret(&receiver.secret),
+fn receiver_errors<'a>(receiver: &'a AlertReceiver, previous: &[AlertReceiver]) -> Vec<FieldError<'a>> {
+    let (kind, url) = (receiver.effective_kind(), receiver.url.expose());
+    let bad_name = check_name(&receiver.name, "receiver", previous.iter().map(|other| other.name.as_str()));
+    let bad_url = if kind == AlertKind::Mail { check_smtp_url(url) } else { check_http_url(url) };
+    let bad_secret = match kind {
+        AlertKind::Webhook => check_secrets(&receiver.secret),
         AlertKind::Feishu | AlertKind::DingTalk => (receiver.secret.len() > 1).then_some("one secret"),
         _ => (!receiver.secret.is_empty()).then_some("nothing: this kind of receiver has its secret in url"),
     };
-    let wrong_to = match (kind, receiver.to.as_slice()) {
+    let bad_to = match (kind, receiver.to.as_slice()) {
         (AlertKind::Mail, to) if to.is_empty() || !to.iter().all(|to| is_mailbox(to)) => Some("addresses such as ops@example.com"),
         (AlertKind::Mail, _) | (_, []) => None,
         _ => Some("nothing: it is for mail, whose url begins with smtps://"),
     };
     // Never show the URL, because anybody who knows it can post to the chat.
-    let hidden = if url.is_empty() { "" } else { "***" };
+    let masked_url = if url.is_empty() { "" } else { "***" };
     let to = receiver.to.first().map_or("", String::as_str);
-    let wrong_from = (!receiver.from.is_empty() && !is_mailbox(&receiver.from)).then_some("an address such as node@example.com");
-    let rest =
-        [("url", hidden, wrong_url), ("secret", "***", wrong_secret), ("to", to, wrong_to), ("from", receiver.from.as_str(), wrong_from)];
-    let rest = rest.into_iter().filter_map(|(key, value, wrong)| Some((key, value, wrong?.to_owned())));
-    name.map(|allowed| ("name", receiver.name.as_str(), allowed)).into_iter().chain(rest).collect()
+    let bad_from = (!receiver.from.is_empty() && !is_mailbox(&receiver.from)).then_some("an address such as node@example.com");
+    let other_errors =
+        [("url", masked_url, bad_url), ("secret", "***", bad_secret), ("to", to, bad_to), ("from", receiver.from.as_str(), bad_from)];
+    let other_errors = other_errors.into_iter().filter_map(|(key, value, allowed)| Some((key, value, allowed?.to_owned())));
+    bad_name.map(|allowed| ("name", receiver.name.as_str(), allowed)).into_iter().chain(other_errors).collect()
 }
 
-fn wrong_http(url: &str) -> Option<&'static str> {
+fn check_http_url(url: &str) -> Option<&'static str> {
     let host = url.split_once("://").map_or("", |(_, rest)| rest);
-    let fits = is_http(url) && !host.is_empty() && !host.starts_with(['/', ':', '?', '#']);
-    (!fits).then_some("http://… or https://…, or smtps://user:password@host for mail")
+    let is_valid = is_http_url(url) && !host.is_empty() && !host.starts_with(['/', ':', '?', '#']);
+    (!is_valid).then_some("http://… or https://…, or smtps://user:password@host for mail")
 }
 
 /// Roughly checks the form of the URL, and returns the expected form if it is wrong. The api daemon parses it completely.
-fn wrong_mail_server(url: &str) -> Option<&'static str> {
+fn check_smtp_url(url: &str) -> Option<&'static str> {
     let lower = url.to_ascii_lowercase();
     let Some((scheme @ ("smtp" | "smtps"), rest)) = lower.split_once("://") else {
         return Some("smtps://user:password@host, or smtp://host for a server that wants no password");

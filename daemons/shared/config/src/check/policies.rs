@@ -4,58 +4,60 @@ use std::time::Duration;
 
 use wk_types::Daemon;
 
-use crate::load::Given;
-use crate::problem::{Problem, component_of};
+use crate::load::KeySources;
+use crate::problem::{Problem, component_for_key};
 use crate::schema::{Config, DaemonPolicy};
 use crate::value::Value;
 
 /// Two keys of a daemon and the condition between them.
-struct Pair {
+struct OrderedPair {
     /// Name and value of the key that must have the larger value.
     high: (&'static str, Duration),
     low: (&'static str, Duration),
-    holds: bool,
+    is_satisfied: bool,
     /// Wording for the error message: first how `high` must compare to `low`, then how `low` must compare to `high`.
-    words: [&'static str; 2],
+    wording: [&'static str; 2],
 }
 
-fn pairs(policy: &DaemonPolicy) -> [Pair; 2] {
+fn ordered_pairs(policy: &DaemonPolicy) -> [OrderedPair; 2] {
     let (backoff, liveness) = (&policy.backoff, &policy.liveness);
     [
-        Pair {
+        OrderedPair {
             high: ("backoff.cap", backoff.cap.0),
             low: ("backoff.base", backoff.base.0),
-            holds: backoff.cap.0 >= backoff.base.0,
-            words: ["at least", "at most"],
+            is_satisfied: backoff.cap.0 >= backoff.base.0,
+            wording: ["at least", "at most"],
         },
-        Pair {
+        OrderedPair {
             high: ("liveness.period", liveness.period.0),
             low: ("liveness.timeout", liveness.timeout.0),
-            holds: liveness.period.0 > liveness.timeout.0,
-            words: ["more than", "less than"],
+            is_satisfied: liveness.period.0 > liveness.timeout.0,
+            wording: ["more than", "less than"],
         },
     ]
 }
 
 /// Reports each pair that violates its condition. The problem names the key that was set, or `low` if both were set.
-pub(super) fn check(config: &Config, given: &Given, problems: &mut Vec<Problem>) {
+pub(super) fn check(config: &Config, sources: &KeySources, problems: &mut Vec<Problem>) {
     for daemon in Daemon::ALL {
-        for Pair { high, low, holds, words: [high_must, low_must] } in pairs(config.supervisor.daemons.of(daemon)) {
+        for OrderedPair { high, low, is_satisfied, wording: [high_relation, low_relation] } in
+            ordered_pairs(config.supervisor.daemons.policy(daemon))
+        {
             let path = |key: &str| format!("supervisor.daemons.{daemon}.{key}");
-            let place = |key: &str| given.get(&path(key).to_ascii_lowercase());
+            let source = |key: &str| sources.get(&path(key).to_ascii_lowercase());
             // Skip a pair in which one value was already refused as out of range.
-            let refused = |key: &str| problems.iter().any(|p| p.key == path(key));
-            if holds || refused(high.0) || refused(low.0) {
+            let is_refused = |key: &str| problems.iter().any(|p| p.key == path(key));
+            if is_satisfied || is_refused(high.0) || is_refused(low.0) {
                 continue;
             }
-            let (key, must, other) = if place(low.0).is_some() { (low, low_must, high) } else { (high, high_must, low) };
-            let by = if place(other.0).is_some() { "" } else { " by default" };
+            let (key, relation, other) = if source(low.0).is_some() { (low, low_relation, high) } else { (high, high_relation, low) };
+            let default_suffix = if source(other.0).is_some() { "" } else { " by default" };
             problems.push(Problem {
-                component: component_of("supervisor"),
+                component: component_for_key("supervisor"),
                 key: path(key.0),
                 value: key.1.show(),
-                allowed: format!("{must} {}, which is {}{by}", path(other.0), other.1.show()),
-                place: place(key.0).cloned().unwrap_or_else(|| "default".to_owned()),
+                allowed: format!("{relation} {}, which is {}{default_suffix}", path(other.0), other.1.show()),
+                source: source(key.0).cloned().unwrap_or_else(|| "default".to_owned()),
             });
         }
     }

@@ -3,17 +3,17 @@ use std::time::Duration;
 use super::*;
 use crate::{ByteSize, Exact, ListenAddr};
 
-fn yaml(text: &str) -> Result<Loaded, ConfigError> {
+fn load_yaml(text: &str) -> Result<LoadedConfig, ConfigError> {
     load(&Inputs { file: Some(("wukongim.yaml", text)), ..Inputs::default() })
 }
 
-fn with_env(text: &str, env: &[(&str, &str)]) -> Result<Loaded, ConfigError> {
+fn load_with_env(text: &str, env: &[(&str, &str)]) -> Result<LoadedConfig, ConfigError> {
     load(&Inputs { file: Some(("w.yaml", text)), env: Env::from_pairs(env.iter().copied()), ..Inputs::default() })
 }
 
 #[test]
-fn the_shipped_file_is_the_default() {
-    let shipped = yaml(include_str!("../../wukongim.yaml")).unwrap().config;
+fn shipped_file_equals_the_defaults() {
+    let shipped = load_yaml(include_str!("../../wukongim.yaml")).unwrap().config;
     let default = load(&Inputs::default()).unwrap().config;
     assert_eq!(shipped, default);
 }
@@ -21,20 +21,22 @@ fn the_shipped_file_is_the_default() {
 /// Each key must appear in the file, either set or commented out.
 #[test]
 fn every_key_is_in_the_shipped_file() {
-    let bare = |line: &'static str| line.trim_start().trim_start_matches("# ").trim_start().trim_start_matches("- ").to_owned();
-    let lines: Vec<String> = include_str!("../../wukongim.yaml").lines().map(bare).collect();
-    let shown = |word: &str| lines.iter().any(|line| line.starts_with(&format!("{word}:")));
+    let uncomment = |line: &'static str| line.trim_start().trim_start_matches("# ").trim_start().trim_start_matches("- ").to_owned();
+    let lines: Vec<String> = include_str!("../../wukongim.yaml").lines().map(uncomment).collect();
+    let is_listed = |needle: &str| lines.iter().any(|line| line.starts_with(&format!("{needle}:")));
     // Keys of the original that have no effect.
-    let unread = |key: &String| {
-        let of = ["wssConfig.", "trace."];
-        of.iter().chain(&crate::unused::UNREAD).any(|part| key.starts_with(part))
+    let has_no_effect = |key: &String| {
+        let prefixes = ["wssConfig.", "trace."];
+        prefixes.iter().chain(&crate::unused::UNUSED_SCHEMA_KEYS).any(|part| key.starts_with(part))
     };
     // The file shows one daemon and one channel type as an example for all.
-    let keys = Config::every_key().map(|key| key.replace(".1.", "."));
-    let shown_once = [("supervisor.daemons.", "supervisor.daemons.gateway."), ("retention.types.", "retention.types.2.")];
-    let of_one = |key: &String| shown_once.iter().all(|(all, one)| !key.starts_with(all) || key.starts_with(one));
-    let hidden: Vec<String> = keys.filter(of_one).filter(|key| !unread(key)).filter(|key| !key.split('.').all(&shown)).collect();
-    assert!(hidden.is_empty(), "{hidden:?}");
+    let keys = Config::all_keys().map(|key| key.replace(".1.", "."));
+    let examples = [("supervisor.daemons.", "supervisor.daemons.gateway."), ("retention.types.", "retention.types.2.")];
+    let is_example =
+        |key: &String| examples.iter().all(|(prefix, example_prefix)| !key.starts_with(prefix) || key.starts_with(example_prefix));
+    let missing: Vec<String> =
+        keys.filter(is_example).filter(|key| !has_no_effect(key)).filter(|key| !key.split('.').all(&is_listed)).collect();
+    assert!(missing.is_empty(), "{missing:?}");
 }
 
 #[test]
@@ -59,27 +61,27 @@ fn flag_beats_environment_beats_file() {
 
 /// `wsAddr` occurs twice, and its default conflicts with `addr`. Neither is reported when the key is treated as not set.
 #[test]
-fn a_key_that_counts_as_not_set_has_no_problems() {
+fn ignored_key_reports_no_problems() {
     let text = "addr: tcp://0.0.0.0:5200\nwsAddr: nowhere\nWsAddr: nowhere\n";
-    let refused = yaml(text).unwrap_err();
-    assert!(refused.problems.iter().all(|p| p.key.eq_ignore_ascii_case("wsAddr")), "{refused}");
-    let rest = load(&Inputs { file: Some(("w.yaml", text)), without: &["wsAddr".to_owned()], ..Inputs::default() }).unwrap();
-    assert_eq!(rest.config.addr, ListenAddr::any(5200));
+    let error = load_yaml(text).unwrap_err();
+    assert!(error.problems.iter().all(|p| p.key.eq_ignore_ascii_case("wsAddr")), "{error}");
+    let loaded = load(&Inputs { file: Some(("w.yaml", text)), ignored_keys: &["wsAddr".to_owned()], ..Inputs::default() }).unwrap();
+    assert_eq!(loaded.config.addr, ListenAddr::any(5200));
 }
 
 #[test]
-fn an_invalid_cluster_address_names_component_and_key() {
-    let err = yaml("mode: debug\ncluster:\n  addr: \"invalid-address\"\n").unwrap_err();
+fn invalid_cluster_address_names_component_and_key() {
+    let err = load_yaml("mode: debug\ncluster:\n  addr: \"invalid-address\"\n").unwrap_err();
     assert_eq!(err.problems.len(), 1);
     let problem = &err.problems[0];
-    assert_eq!((problem.component, problem.key.as_str(), problem.place.as_str()), ("cluster", "cluster.addr", "wukongim.yaml:3"));
+    assert_eq!((problem.component, problem.key.as_str(), problem.source.as_str()), ("cluster", "cluster.addr", "wukongim.yaml:3"));
     assert!(err.to_string().contains("cluster: cluster.addr = \"invalid-address\""), "{err}");
 }
 
 #[test]
-fn all_problems_at_once() {
-    let err =
-        yaml("connIdleTime: 5x\ncluster: {nodeId: 5000}\nworkers: {user: 99}\nraft: {hartbeat: 1s}\ntokenAuthOn: maybe\n").unwrap_err();
+fn reports_all_problems_at_once() {
+    let err = load_yaml("connIdleTime: 5x\ncluster: {nodeId: 5000}\nworkers: {user: 99}\nraft: {hartbeat: 1s}\ntokenAuthOn: maybe\n")
+        .unwrap_err();
     let keys: Vec<_> = err.problems.iter().map(|p| p.key.as_str()).collect();
     assert_eq!(keys, ["tokenAuthOn", "connIdleTime", "cluster.nodeId", "workers.user", "raft.hartbeat"]);
     assert!(err.to_string().contains("did you mean raft.heartbeat?"), "{err}");
@@ -87,30 +89,31 @@ fn all_problems_at_once() {
 }
 
 #[test]
-fn unknown_keys_by_kind() {
-    let loaded = yaml("ginMode: debug\nreactor: {channel: {x: 1}}\nnonsense: 1\n").unwrap();
+fn unknown_keys_warn_unless_strict() {
+    let loaded = load_yaml("ginMode: debug\nreactor: {channel: {x: 1}}\nnonsense: 1\n").unwrap();
     assert!(loaded.warnings.iter().any(|w| w == "no effect: ginMode"));
     assert!(loaded.warnings.iter().any(|w| w.starts_with("unknown key: nonsense (wukongim.yaml:3)")));
     assert!(load(&Inputs { file: Some(("w", "nonsense: 1")), strict: true, ..Inputs::default() }).is_err());
 }
 
 #[test]
-fn unknown_variables_are_named_once() {
+fn unknown_env_var_warns_once() {
     let env = [("WK_INSTANCE", "x"), ("WK_LOG", "debug"), ("WK_GATEWY_SUBREACTORS", "2"), ("WK_LOGGER_LEVEL", "2")];
-    let loaded = with_env("tokenAuthOn: true\ncustomerService: {visitorsOn: false}", &env).unwrap();
+    let loaded = load_with_env("tokenAuthOn: true\ncustomerService: {visitorsOn: false}", &env).unwrap();
     assert_eq!(loaded.warnings, ["no effect: environment WK_GATEWY_SUBREACTORS"]);
     assert_eq!(loaded.config.logger.level, 2);
 }
 
 #[test]
-fn two_spellings_are_an_error() {
-    let err = yaml("httpAddr: 127.0.0.1:1\nhttpaddr: 127.0.0.1:2\n").unwrap_err();
+fn rejects_key_in_two_spellings() {
+    let err = load_yaml("httpAddr: 127.0.0.1:1\nhttpaddr: 127.0.0.1:2\n").unwrap_err();
     assert!(err.to_string().contains("is in line 1"), "{err}");
 }
 
 #[test]
-fn zero_and_empty_are_not_set() {
-    let config = yaml("connIdleTime: 0\naddr: \"\"\nlimits: {frameBytes: 0}\ncluster: {nodeId: 0}\nmanager: {on: 0}\n").unwrap().config;
+fn zero_and_empty_keep_the_default() {
+    let config =
+        load_yaml("connIdleTime: 0\naddr: \"\"\nlimits: {frameBytes: 0}\ncluster: {nodeId: 0}\nmanager: {on: 0}\n").unwrap().config;
     assert_eq!(config.conn_idle_time, Duration::from_secs(180));
     assert_eq!(config.addr, ListenAddr::any(5100));
     assert_eq!(config.limits.frame_bytes, ByteSize::mib(1));
@@ -118,20 +121,20 @@ fn zero_and_empty_are_not_set() {
 }
 
 #[test]
-fn api_is_local_until_there_is_a_token() {
+fn api_binds_loopback_without_manager_token() {
     assert!(load(&Inputs::default()).unwrap().config.http_addr.0.ip().is_loopback());
-    let open = yaml("managerToken: t\n").unwrap().config;
+    let open = load_yaml("managerToken: t\n").unwrap().config;
     assert_eq!(open.http_addr, ListenAddr::any(5001));
     assert_eq!(open.manager.addr, ListenAddr::any(5300));
-    let loaded = yaml("httpAddr: 0.0.0.0:5001\n").unwrap();
+    let loaded = load_yaml("httpAddr: 0.0.0.0:5001\n").unwrap();
     assert_eq!(loaded.config.http_addr, ListenAddr::any(5001));
     assert!(loaded.warnings.iter().any(|w| w.starts_with("httpAddr is reachable")));
 }
 
 #[test]
-fn operators_are_told_who_comes_in_and_how_to_end_it() {
-    let told = |text: &str, word: &str| yaml(text).unwrap().warnings.iter().any(|warning| warning.contains(word));
-    for (file, word, is_told) in [
+fn warns_about_insecure_access() {
+    let warns = |text: &str, needle: &str| load_yaml(text).unwrap().warnings.iter().any(|warning| warning.contains(needle));
+    for (file, needle, should_warn) in [
         ("tokenAuthOn: true", "customerService.visitorsOn: false", true),
         ("tokenAuthOn: true\ncustomerService: {visitorsOn: false}", "___vstr", false),
         ("tokenAuthOn: true\ncustomerService: {visitorsOn: true}", "___vstr", false),
@@ -140,66 +143,67 @@ fn operators_are_told_who_comes_in_and_how_to_end_it() {
         ("managerToken: t\nhttpsOnly: true", "without TLS", false),
         ("managerToken: t\nhttpAddr: 0.0.0.0:5001\nmanager: {addr: 127.0.0.1:5300}", "without TLS", false),
     ] {
-        assert_eq!(told(file, word), is_told, "{file}");
+        assert_eq!(warns(file, needle), should_warn, "{file}");
     }
-    let closed = yaml("managerToken: t\nhttpsOnly: true\nhttpAddr: 0.0.0.0:5001").unwrap().config;
+    let closed = load_yaml("managerToken: t\nhttpsOnly: true\nhttpAddr: 0.0.0.0:5001").unwrap().config;
     assert!(closed.manager.addr.0.ip().is_loopback() && closed.http_addr == ListenAddr::any(5001), "an address that is given holds");
 }
 
 #[test]
-fn the_port_for_clients_needs_tokens() {
-    let refused = |text: &str| yaml(text).unwrap_err().problems.into_iter().map(|problem| problem.key).collect::<Vec<_>>();
+fn clients_port_requires_token_auth() {
+    let refused_keys = |text: &str| load_yaml(text).unwrap_err().problems.into_iter().map(|problem| problem.key).collect::<Vec<_>>();
     for text in [
         "clients: {addr: 0.0.0.0:5400}",
         "tokenAuthOn: true\nstress: true\nclients: {addr: 0.0.0.0:5400}",
         "tokenAuthOn: true\nclients: {addr: 0.0.0.0:5400, tls: true}",
         "tokenAuthOn: true\nclients: {addr: 0.0.0.0:5200}",
     ] {
-        assert_eq!(refused(text), ["clients.addr"], "{text}");
+        assert_eq!(refused_keys(text), ["clients.addr"], "{text}");
     }
-    assert_eq!(refused("clients: {deny: [/message/send]}"), ["clients.deny"]);
-    let load = |more: &str| yaml(&format!("tokenAuthOn: true\ntls: {{certFile: /c}}\nclients: {{{more}}}")).unwrap();
-    let is_told = |loaded: &Loaded| loaded.warnings.iter().any(|warning| warning.contains("reach clients.addr without TLS"));
+    assert_eq!(refused_keys("clients: {deny: [/message/send]}"), ["clients.deny"]);
+    let load = |extra: &str| load_yaml(&format!("tokenAuthOn: true\ntls: {{certFile: /c}}\nclients: {{{extra}}}")).unwrap();
+    let warns_no_tls =
+        |loaded_config: &LoadedConfig| loaded_config.warnings.iter().any(|warning| warning.contains("reach clients.addr without TLS"));
     let open = load("addr: 0.0.0.0:5400");
-    let sealed = load("addr: 0.0.0.0:5400, tls: true");
+    let with_tls = load("addr: 0.0.0.0:5400, tls: true");
     let local = load("addr: 127.0.0.1:5400");
-    assert_eq!([is_told(&open), is_told(&sealed), is_told(&local)], [true, false, false]);
-    assert_eq!((open.config.tls_listeners().len(), sealed.config.tls_listeners().len()), (0, 1));
+    assert_eq!([warns_no_tls(&open), warns_no_tls(&with_tls), warns_no_tls(&local)], [true, false, false]);
+    assert_eq!((open.config.tls_listeners().len(), with_tls.config.tls_listeners().len()), (0, 1));
 }
 
 #[test]
-fn a_file_of_the_original_is_told_that_the_api_answers_this_machine_only() {
-    let told = |text: &str| yaml(text).unwrap().warnings.iter().any(|w| w.starts_with("the HTTP API answers this machine only"));
-    assert!(told("mode: release\ndemo:\n  on: true\n  addr: 0.0.0.0:5172\n"), "its example");
-    assert!(told("ginMode: release\n") && told("auth: {kind: jwt}\n") && !told("benchApi: {on: false, token: t}\n"));
-    assert!(!told("ginMode: release\nmanagerToken: t\n") && !told("ginMode: release\nhttpAddr: 127.0.0.1:5001\n"));
-    assert!(!told("mode: release\n"), "one of ours");
+fn original_config_warns_that_api_is_local() {
+    let warns = |text: &str| load_yaml(text).unwrap().warnings.iter().any(|w| w.starts_with("the HTTP API answers this machine only"));
+    assert!(warns("mode: release\ndemo:\n  on: true\n  addr: 0.0.0.0:5172\n"), "its example");
+    assert!(warns("ginMode: release\n") && warns("auth: {kind: jwt}\n") && !warns("benchApi: {on: false, token: t}\n"));
+    assert!(!warns("ginMode: release\nmanagerToken: t\n") && !warns("ginMode: release\nhttpAddr: 127.0.0.1:5001\n"));
+    assert!(!warns("mode: release\n"), "one of ours");
 }
 
 #[test]
-fn no_refusal_is_too_many_when_a_file_says_0() {
-    let of = |text: &str| yaml(text).unwrap().config.webhook.msg_notify_event_retry_max_count.0;
-    assert_eq!((of(""), of("webhook: {msgNotifyEventRetryMaxCount: 0}")), (5, 0));
+fn webhook_retry_max_count_accepts_zero() {
+    let retry_max = |text: &str| load_yaml(text).unwrap().config.webhook.msg_notify_event_retry_max_count.0;
+    assert_eq!((retry_max(""), retry_max("webhook: {msgNotifyEventRetryMaxCount: 0}")), (5, 0));
 }
 
 #[test]
-fn in_a_container_the_published_ports_say_who_may_ask() {
-    let inside =
+fn container_binds_all_addresses_by_default() {
+    let in_container =
         |text| load(&Inputs { file: Some(("wk.yaml", text)), env: Env::from_pairs([("WK_CONTAINER", "1")]), ..Inputs::default() }).unwrap();
-    let open = inside("");
+    let open = in_container("");
     assert_eq!((open.config.http_addr, open.config.manager.addr), (ListenAddr::any(5001), ListenAddr::any(5300)));
     assert!(!open.warnings.iter().any(|w| w.contains("WK_CONTAINER")), "{:?}", open.warnings);
-    assert!(inside("httpAddr: 127.0.0.1:5001\n").config.http_addr.0.ip().is_loopback(), "an address that is given holds");
+    assert!(in_container("httpAddr: 127.0.0.1:5001\n").config.http_addr.0.ip().is_loopback(), "an address that is given holds");
 }
 
 #[test]
-fn lists_from_yaml_and_from_the_environment() {
+fn parses_lists_from_yaml_and_env() {
     let nodes = "1001@10.0.0.1:11110 1002@10.0.0.2:11110";
-    let from_env = with_env("mode: release", &[("WK_CLUSTER_INITNODES", nodes)]).unwrap().config;
-    let from_file = yaml("cluster:\n  initNodes:\n    - 1001@10.0.0.1:11110\n    - \"1002@10.0.0.2\"\n").unwrap().config;
+    let from_env = load_with_env("mode: release", &[("WK_CLUSTER_INITNODES", nodes)]).unwrap().config;
+    let from_file = load_yaml("cluster:\n  initNodes:\n    - 1001@10.0.0.1:11110\n    - \"1002@10.0.0.2\"\n").unwrap().config;
     assert_eq!(from_env.cluster.init_nodes, from_file.cluster.init_nodes);
     assert_eq!(from_env.cluster.init_nodes.len(), 2);
-    let seeds = yaml("cluster: {seed: \"1002@10.0.0.2:1\"}").unwrap().config.cluster.seed;
+    let seeds = load_yaml("cluster: {seed: \"1002@10.0.0.2:1\"}").unwrap().config.cluster.seed;
     assert_eq!(seeds.len(), 1);
 }
 
@@ -207,37 +211,37 @@ fn lists_from_yaml_and_from_the_environment() {
 fn json_round_trip_keeps_everything_and_entries_hide_secrets() {
     let text = "managerToken: hunter2\nauth: {users: [\"a:b:*\"]}\nwssConfig: {certFile: c, keyFile: k}\n\
                 supervisor: {daemons: {worker.user: {stopTimeout: 7s}, gateway: {restart: never, memoryMax: 1GB}}}\nmanager: {on: false}\n";
-    let config = yaml(text).unwrap().config;
+    let config = load_yaml(text).unwrap().config;
     assert_eq!(Config::from_json(&config.to_json()).unwrap(), config);
     assert_eq!(config.supervisor.daemons.worker_user.stop_timeout, Some(Duration::from_secs(7)));
-    let shown: String = config.entries().into_iter().map(|(k, v)| format!("{k}={v}\n")).collect();
-    assert!(!shown.contains("hunter2") && !shown.contains("a:b"), "{shown}");
-    assert!(shown.contains("storage.diskReserve=1GB\n"), "as people write it: {shown}");
+    let listing: String = config.entries().into_iter().map(|(k, v)| format!("{k}={v}\n")).collect();
+    assert!(!listing.contains("hunter2") && !listing.contains("a:b"), "{listing}");
+    assert!(listing.contains("storage.diskReserve=1GB\n"), "as people write it: {listing}");
     assert!(!format!("{config:?}").contains("hunter2"));
 }
 
 #[test]
-fn a_refused_environment_of_plugins_is_not_shown() {
-    let problems = yaml("plugin: {env: [DB_PASS=hunter2, OOPS]}").unwrap_err().to_string();
+fn invalid_plugin_env_is_masked() {
+    let problems = load_yaml("plugin: {env: [DB_PASS=hunter2, OOPS]}").unwrap_err().to_string();
     assert!(problems.contains("plugin.env") && !problems.contains("hunter2"), "{problems}");
 }
 
 #[test]
-fn a_configuration_of_another_version_is_read() {
-    let config = yaml("addr: tcp://0.0.0.0:7100").unwrap().config;
+fn reads_json_of_another_version() {
+    let config = load_yaml("addr: tcp://0.0.0.0:7100").unwrap().config;
     let other = config.to_json().replace("gateway.pingAfter", "some.other");
     assert_ne!(other, config.to_json());
     assert_eq!(Config::from_json(&other).unwrap(), config);
     assert!(matches!(Config::from_json(r#"{"gateway.pingAfter": "never"}"#), Err(JsonError::Key(key)) if key == "gateway.pingAfter"));
-    let (known, refused) = Config::known_of_json(r#"{"gateway.pingAfter": "never", "addr": "0.0.0.0:7100"}"#).unwrap();
-    assert_eq!((known.addr, refused), (config.addr, vec!["gateway.pingAfter".to_owned()]));
+    let (lenient, refused) = Config::from_json_lenient(r#"{"gateway.pingAfter": "never", "addr": "0.0.0.0:7100"}"#).unwrap();
+    assert_eq!((lenient.addr, refused), (config.addr, vec!["gateway.pingAfter".to_owned()]));
 }
 
 #[test]
-fn scalars_are_taken_as_typed() {
+fn scalars_keep_their_source_text() {
     let text =
         "managerToken: 00123\nmanager:\n  on: no\nmanagerUID: 0x1f\njwt: {issuer: 1e3, secret: on}\nwebhook: {focusEvents: [007, yes]}\n";
-    let config = yaml(text).unwrap().config;
+    let config = load_yaml(text).unwrap().config;
     assert_eq!(config.manager_token.expose(), "00123");
     assert_eq!(config.manager_uid, "0x1f");
     assert_eq!((config.jwt.issuer.as_str(), config.jwt.secret.expose()), ("1e3", "on"));
@@ -246,40 +250,41 @@ fn scalars_are_taken_as_typed() {
 }
 
 #[test]
-fn broken_yaml_has_a_line() {
-    let err = yaml("mode: debug\n  bad: [1\n").unwrap_err();
-    assert!(err.problems[0].place.starts_with("wukongim.yaml:"), "{err}");
-    assert!(yaml("# nothing\n").is_ok());
-    assert!(yaml("").is_ok());
-    assert!(yaml("- a\n- b\n").is_err());
+fn yaml_error_reports_its_line() {
+    let err = load_yaml("mode: debug\n  bad: [1\n").unwrap_err();
+    assert!(err.problems[0].source.starts_with("wukongim.yaml:"), "{err}");
+    assert!(load_yaml("# nothing\n").is_ok());
+    assert!(load_yaml("").is_ok());
+    assert!(load_yaml("- a\n- b\n").is_err());
 }
 
 #[test]
-fn listeners_with_tls_share_one_certificate_under_either_name() {
-    let files = |text: &str| yaml(&format!("wssAddr: wss://0.0.0.0:5210\ntlsAddr: 0.0.0.0:5110\n{text}")).map(|l| l.config.tls_files());
+fn tls_and_wss_config_share_one_certificate() {
+    let files =
+        |text: &str| load_yaml(&format!("wssAddr: wss://0.0.0.0:5210\ntlsAddr: 0.0.0.0:5110\n{text}")).map(|l| l.config.tls_files());
     let pair = |certificate: &str, key: &str| (certificate.into(), key.into());
     assert_eq!(files("wssConfig: {certFile: /c, keyFile: /k}").unwrap(), pair("/c", "/k"));
     assert_eq!(files("tls: {certFile: /c, keyFile: /k}\nwssConfig: {certFile: /c}").unwrap(), pair("/c", "/k"));
     assert_eq!(files("tls: {certFile: /both}").unwrap(), pair("/both", "/both"));
-    let refused = |text: &str| files(text).unwrap_err().problems.into_iter().map(|p| p.key).collect::<Vec<_>>();
-    assert_eq!(refused(""), ["wssAddr", "tlsAddr"]);
-    assert_eq!(refused("tls: {certFile: /c}\nwssConfig: {certFile: /d}"), ["wssConfig.certFile"]);
-    let open = yaml("httpsAddr: 0.0.0.0:5443\ntls: {certFile: /c}").unwrap();
+    let refused_keys = |text: &str| files(text).unwrap_err().problems.into_iter().map(|p| p.key).collect::<Vec<_>>();
+    assert_eq!(refused_keys(""), ["wssAddr", "tlsAddr"]);
+    assert_eq!(refused_keys("tls: {certFile: /c}\nwssConfig: {certFile: /d}"), ["wssConfig.certFile"]);
+    let open = load_yaml("httpsAddr: 0.0.0.0:5443\ntls: {certFile: /c}").unwrap();
     assert!(open.warnings.iter().any(|w| w.starts_with("httpsAddr is reachable")), "{:?}", open.warnings);
-    let proxied = yaml("external: {wssAddr: \"wss://im.example.com\"}").unwrap();
+    let proxied = load_yaml("external: {wssAddr: \"wss://im.example.com\"}").unwrap();
     assert_eq!(proxied.config.external_wss_addr([127, 0, 0, 1].into()), "wss://im.example.com");
-    assert!(yaml("wssConfig: {certFile: c}").unwrap().warnings.iter().any(|w| w.starts_with("the certificate has no effect")));
+    assert!(load_yaml("wssConfig: {certFile: c}").unwrap().warnings.iter().any(|w| w.starts_with("the certificate has no effect")));
 }
 
 /// All invalid numbers of a policy are reported together, each with its key, value, allowed values, and line.
 #[test]
-fn numbers_of_a_policy_that_make_no_sense_are_refused_together() {
+fn reports_all_invalid_policy_values() {
     let text = "supervisor:\n  daemons:\n    api:\n      backoff: {base: 0, factor: 0.5, jitter: 1.5, resetAfter: 0s}\n      \
                 liveness: {period: 0, failures: 0}\n    gateway:\n      backoff: {base: 1m}\n      liveness: {period: 500ms, tiemout: 1s}\n    \
                 worker.push:\n      backoff: {base: 10s, cap: 1s}\n      liveness: {timeout: 10s}\n";
-    let error = yaml(text).unwrap_err().to_string();
-    let at = "supervisor: supervisor.daemons";
-    for told in [
+    let error = load_yaml(text).unwrap_err().to_string();
+    let prefix = "supervisor: supervisor.daemons";
+    for expected in [
         "api.backoff.base = \"0\" is refused: expected 1ms to 1h (wukongim.yaml:4)",
         "api.backoff.factor = \"0.5\" is refused: expected 1 to 100 (wukongim.yaml:4)",
         "api.backoff.jitter = \"1.5\" is refused: expected 0 to 1 (wukongim.yaml:4)",
@@ -295,15 +300,15 @@ fn numbers_of_a_policy_that_make_no_sense_are_refused_together() {
         "worker.push.liveness.timeout = \"10s\" is refused: expected less than supervisor.daemons.worker.push.liveness.period, which is 10s by \
          default (wukongim.yaml:11)",
     ] {
-        assert!(error.contains(&format!("{at}.{told}")), "{told} is missing in\n{error}");
+        assert!(error.contains(&format!("{prefix}.{expected}")), "{expected} is missing in\n{error}");
     }
     assert_eq!(error.matches("is refused").count(), 11, "nothing is told twice: {error}");
 }
 
 #[test]
-fn numbers_of_a_policy_are_taken_zero_included() {
+fn accepts_policy_values_including_zero() {
     let text = "supervisor: {daemons: {api: {backoff: {base: 10ms, factor: 1.5, cap: 10ms, jitter: 0}, liveness: {period: 500ms, timeout: 200ms}}}}";
-    let config = with_env(text, &[("WK_SUPERVISOR_DAEMONS_API_LIVENESS_FAILURES", "2")]).unwrap().config;
+    let config = load_with_env(text, &[("WK_SUPERVISOR_DAEMONS_API_LIVENESS_FAILURES", "2")]).unwrap().config;
     let api = &config.supervisor.daemons.api;
     assert_eq!((api.backoff.base.0, api.backoff.cap.0), (Duration::from_millis(10), Duration::from_millis(10)));
     assert_eq!((api.backoff.factor.0, api.backoff.jitter.0, api.backoff.reset_after.0), (1.5, 0.0, Duration::from_secs(60)));
@@ -312,17 +317,17 @@ fn numbers_of_a_policy_are_taken_zero_included() {
     assert_eq!(Config::from_json(&config.to_json()).unwrap(), config);
 }
 
-const KEY: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
+const SIGNING_SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
 
 #[test]
-fn endpoints_are_a_list_and_each_key_has_a_variable() {
+fn loads_endpoints_from_yaml_and_env() {
     let text = format!(
-        "webhook:\n  endpoints:\n    - name: a\n      URL: http://a/x?y=1\n      channelTypes: [1, 2]\n      secret: {KEY}\n    - \
+        "webhook:\n  endpoints:\n    - name: a\n      URL: http://a/x?y=1\n      channelTypes: [1, 2]\n      secret: {SIGNING_SECRET}\n    - \
          {{name: b, url: \"grpc://b:1\", events: msg.offline, keepFor: 2h, batch: true}}\n"
     );
     let env =
         [("WK_WEBHOOK_ENDPOINTS_2_URL", "grpc://c:2"), ("WK_WEBHOOK_ENDPOINTS_3_NAME", "d"), ("WK_WEBHOOK_ENDPOINTS_3_URL", "http://d")];
-    let loaded = with_env(&text, &env).unwrap();
+    let loaded = load_with_env(&text, &env).unwrap();
     assert!(!loaded.warnings.iter().any(|warning| warning.contains("ENDPOINTS")), "{:?}", loaded.warnings);
     let [a, b, d] = loaded.config.webhook.endpoints.as_slice() else { unreachable!("{:?}", loaded.config.webhook) };
     assert_eq!((a.name.as_str(), a.url.as_str(), a.channel_types.as_slice(), a.secret.len()), ("a", "http://a/x?y=1", &[1, 2][..], 1));
@@ -333,14 +338,14 @@ fn endpoints_are_a_list_and_each_key_has_a_variable() {
 }
 
 #[test]
-fn endpoints_that_cannot_be_used_are_refused_together() {
+fn reports_all_invalid_endpoints() {
     let text = format!(
         "webhook:\n  endpoints:\n    - name: default\n      url: b/x\n    - url: http://b\n      events: [msg.notfy]\n    - name: Shop\n      \
-         url: ftp://b\n      secret: hunter2\n    - name: shop\n      url: grpc://b/x\n      secret: {KEY} {KEY} {KEY}\n    - name: a b\n      ulr: x\n"
+         url: ftp://b\n      secret: hunter2\n    - name: shop\n      url: grpc://b/x\n      secret: {SIGNING_SECRET} {SIGNING_SECRET} {SIGNING_SECRET}\n    - name: a b\n      ulr: x\n"
     );
-    let error = yaml(&text).unwrap_err().to_string();
-    let at = "webhook.endpoints";
-    for told in [
+    let error = load_yaml(&text).unwrap_err().to_string();
+    let prefix = "webhook.endpoints";
+    for expected in [
         "1.name = \"default\" is refused: expected another name: this one is reserved for webhook.httpAddr (wukongim.yaml:3)",
         "1.url = \"b/x\" is refused: expected http://…, https://… or grpc://host:port (wukongim.yaml:4)",
         "2.name = \"\" is refused: expected a name (wukongim.yaml:5)",
@@ -354,27 +359,27 @@ fn endpoints_that_cannot_be_used_are_refused_together() {
         "5.url = \"\" is refused",
         "5.ulr = \"x\" is refused: expected a known key, did you mean webhook.endpoints.5.url?",
     ] {
-        assert!(error.contains(&format!("{at}.{told}")), "{told} is missing in\n{error}");
+        assert!(error.contains(&format!("{prefix}.{expected}")), "{expected} is missing in\n{error}");
     }
     assert!(!error.contains("hunter2"), "{error}");
     for text in
         ["webhook: {endpoints: {name: a, url: \"http://a\"}}", "webhook: {endpoints: [{name: a}, b]}", "webhook: {endpoints: http://a}"]
     {
-        let error = yaml(text).unwrap_err().to_string();
+        let error = load_yaml(text).unwrap_err().to_string();
         assert!(error.contains("`- name: …`"), "{text} {error}");
     }
 }
 
 #[test]
-fn receivers_of_alerts_are_known_by_their_addresses() {
+fn infers_alert_kind_from_url() {
     let text = format!(
         "alerts:\n  language: zh-CN\n  receivers:\n    - {{name: a, url: \"https://hooks.slack.com/services/T/B/x\"}}\n    - {{name: b, url: \
          \"https://OPEN.feishu.cn/open-apis/bot/v2/hook/x\", secret: x}}\n    - {{name: c, url: \"https://oapi.dingtalk.com/robot/send?access_token=x\"}}\n    - \
-         {{name: d, url: \"https://qyapi.weixin.qq.com/cgi-bin/webhook/send?key=x\"}}\n    - {{name: e, url: \"http://b:1/x\", secret: {KEY}}}\n    - \
+         {{name: d, url: \"https://qyapi.weixin.qq.com/cgi-bin/webhook/send?key=x\"}}\n    - {{name: e, url: \"http://b:1/x\", secret: {SIGNING_SECRET}}}\n    - \
          {{name: f, url: \"https://chat.example.com/hooks/x\", kind: Slack}}\n    - {{name: g, url: \"smtps://u@b.c:x@b.c\", to: d@b.c}}\n"
     );
-    let loaded = yaml(&text).unwrap();
-    let kinds: Vec<&str> = loaded.config.alerts.receivers.iter().map(|receiver| receiver.takes().name()).collect();
+    let loaded = load_yaml(&text).unwrap();
+    let kinds: Vec<&str> = loaded.config.alerts.receivers.iter().map(|receiver| receiver.effective_kind().name()).collect();
     assert_eq!(kinds, ["slack", "feishu", "dingtalk", "wecom", "webhook", "slack", "mail"]);
     assert_eq!(loaded.config.alerts.language, crate::Language::Chinese);
     assert!(!format!("{:?}", loaded.config.entries()).contains("://hooks.slack"), "it lets everybody write there");
@@ -382,11 +387,11 @@ fn receivers_of_alerts_are_known_by_their_addresses() {
 }
 
 #[test]
-fn receivers_of_alerts_that_cannot_be_used_are_refused_together() {
+fn reports_all_invalid_alert_receivers() {
     let text = "alerts:\n  receivers:\n    - {name: a, url: \"smtp://u:hunter2@b\", to: x}\n    - {name: a, url: \"smtps://u:hun/ter2@b\", to: [o@b, p@b]}\n    - \
                 {name: c, url: hunter2, to: o@b}\n    - {name: d, url: \"https://hooks.slack.com/x\", secret: hunter2}\n    - {name: e, kind: mattermost}\n";
-    let error = yaml(text).unwrap_err().to_string();
-    for told in [
+    let error = load_yaml(text).unwrap_err().to_string();
+    for expected in [
         "1.url = \"***\" is refused: expected smtps://…, or ?tls=required at its end: a password is not sent in clear (wukongim.yaml:3)",
         "1.to = \"x\" is refused: expected addresses such as ops@example.com",
         "2.name = \"a\" is refused: expected a name that no other receiver has",
@@ -396,16 +401,16 @@ fn receivers_of_alerts_that_cannot_be_used_are_refused_together() {
         "4.secret = \"***\" is refused: expected nothing",
         "5.kind = \"mattermost\" is refused: expected webhook, slack (Mattermost takes it too), feishu",
     ] {
-        assert!(error.contains(&format!("alerts.receivers.{told}")), "{told} is missing in\n{error}");
+        assert!(error.contains(&format!("alerts.receivers.{expected}")), "{expected} is missing in\n{error}");
     }
     assert!(
-        !error.contains("hunter2") && yaml("alerts: {receivers: {name: a}}").unwrap_err().to_string().contains("`- name: …`"),
+        !error.contains("hunter2") && load_yaml("alerts: {receivers: {name: a}}").unwrap_err().to_string().contains("`- name: …`"),
         "{error}"
     );
 }
 
 #[test]
-fn conditions_between_keys() {
+fn rejects_conflicting_keys() {
     for (text, key) in [
         ("raft: {heartbeat: 700ms}", "raft.heartbeat"),
         ("wsAddr: 0.0.0.0:5100", "wsAddr"),
@@ -418,21 +423,21 @@ fn conditions_between_keys() {
         ("datasource: {addr: b, pull: [subscribers]}", "datasource.addr"),
         ("webhook: {httpAddr: \"http://b\"}\nagent: {webhook: {httpAddr: b}}", "agent.webhook.httpAddr"),
     ] {
-        let err = yaml(text).unwrap_err();
+        let err = load_yaml(text).unwrap_err();
         assert_eq!(err.problems[0].key, key, "{err}");
     }
 }
 
 #[test]
-fn the_slots_of_the_original_have_no_effect() {
-    let loaded = yaml("cluster: {slotCount: 64}\nwebhook: {httpAddr: unused, grpcAddr: \"b:6979\"}").unwrap();
+fn slot_count_has_no_effect() {
+    let loaded = load_yaml("cluster: {slotCount: 64}\nwebhook: {httpAddr: unused, grpcAddr: \"b:6979\"}").unwrap();
     assert!(loaded.warnings.iter().any(|warning| warning.starts_with("no effect: cluster.slotCount")), "{:?}", loaded.warnings);
 }
 
 #[test]
-fn a_phone_counts_as_offline_only_where_it_proves_itself_and_is_sent_messages_again() {
+fn offline_after_needs_token_auth_and_retries() {
     let warnings = |text: &str| {
-        let warnings = yaml(text).unwrap().warnings;
+        let warnings = load_yaml(text).unwrap().warnings;
         warnings.into_iter().filter(|warning| warning.contains("webhook.offlineAfter")).count()
     };
     assert_eq!(warnings("tokenAuthOn: true\nwebhook: {offlineAfter: 3m}"), 0);
@@ -441,30 +446,32 @@ fn a_phone_counts_as_offline_only_where_it_proves_itself_and_is_sent_messages_ag
 }
 
 #[test]
-fn secrets_that_sign_tokens_are_long_and_sign_nothing_else() {
-    let long = "0123456789abcdef".repeat(2);
-    for good in [long.clone(), format!("[{long}, {long}x]")] {
-        let loaded = yaml(&format!("tokenAuthOn: true\nclients: {{secret: {good}}}")).unwrap();
+fn clients_secret_must_be_long_and_unique() {
+    let long_secret = "0123456789abcdef".repeat(2);
+    for good in [long_secret.clone(), format!("[{long_secret}, {long_secret}x]")] {
+        let loaded = load_yaml(&format!("tokenAuthOn: true\nclients: {{secret: {good}}}")).unwrap();
         assert!(!loaded.warnings.iter().any(|warning| warning.contains("clients.secret")), "{:?}", loaded.warnings);
     }
-    for bad in ["short".to_owned(), format!("[{long}, short]"), format!("[{long}, {long}, {long}]")] {
-        let problems = yaml(&format!("clients: {{secret: {bad}}}")).unwrap_err().to_string();
+    for bad in ["short".to_owned(), format!("[{long_secret}, short]"), format!("[{long_secret}, {long_secret}, {long_secret}]")] {
+        let problems = load_yaml(&format!("clients: {{secret: {bad}}}")).unwrap_err().to_string();
         assert!(problems.contains("clients.secret") && !problems.contains("short"), "{problems}");
     }
-    let shared = yaml(&format!("clients: {{secret: [{long}x, {long}]}}\njwt: {{secret: {long}}}")).unwrap_err().to_string();
-    assert!(shared.contains("a secret other than jwt.secret") && !shared.contains(&long), "{shared}");
+    let shared = load_yaml(&format!("clients: {{secret: [{long_secret}x, {long_secret}]}}\njwt: {{secret: {long_secret}}}"))
+        .unwrap_err()
+        .to_string();
+    assert!(shared.contains("a secret other than jwt.secret") && !shared.contains(&long_secret), "{shared}");
 }
 
 /// All settings of the original about several nodes.
 #[test]
-fn settings_of_several_nodes_are_obeyed_or_named() {
+fn original_cluster_settings_apply_or_warn() {
     let text = "cluster: {nodeId: 1001, addr: \"tcp://10.0.0.1:10001\", serverAddr: \"10.0.0.1:10001\", initNodes: [\"1001@a\", \"1002@b:1\"], \
                 slotCount: 64, slotReplicaCount: 2, channelReplicaCount: 2, role: proxy, reqTimeout: 5s, pongMaxTick: 20, tickInterval: 100ms, \
                 heartbeatIntervalTick: 2, electionIntervalTick: 5, apiUrl: \"http://10.0.0.1:5001\"}";
-    let loaded = yaml(text).unwrap();
+    let loaded = load_yaml(text).unwrap();
     let cluster = &loaded.config.cluster;
     assert_eq!(cluster.init_nodes.iter().map(|node| (node.id, node.addr.port)).collect::<Vec<_>>(), [(1001, 11110), (1002, 1)]);
-    assert!(cluster.has_others() && cluster.addr.port() == 10_001 && cluster.server_addr.is_some());
+    assert!(cluster.is_multi_node() && cluster.addr.port() == 10_001 && cluster.server_addr.is_some());
     let warnings = loaded.warnings.join("\n");
     for key in [
         "slotCount",
@@ -484,32 +491,38 @@ fn settings_of_several_nodes_are_obeyed_or_named() {
 }
 
 #[test]
-fn an_address_for_clients_that_came_with_the_file_of_another_node_is_told() {
-    let told = |external: &str, named: &str| {
-        let text = format!("external: {{{external}}}\ncluster: {{nodeId: 1002, token: sixteen letters., {named}}}");
-        yaml(&text).unwrap().warnings.into_iter().filter(|warning| warning.starts_with("external.")).collect::<Vec<_>>()
+fn warns_about_external_address_of_another_node() {
+    let external_warnings = |external: &str, peers: &str| {
+        let text = format!("external: {{{external}}}\ncluster: {{nodeId: 1002, token: sixteen letters., {peers}}}");
+        load_yaml(&text).unwrap().warnings.into_iter().filter(|warning| warning.starts_with("external.")).collect::<Vec<_>>()
     };
     let seed = "seed: 1001@10.0.0.1";
     for (external, key) in [("ip: 10.0.0.1", "ip"), ("tcpAddr: '10.0.0.1:5100'", "tcpAddr"), ("wsAddr: 'ws://10.0.0.1:5200'", "wsAddr")] {
-        let told = told(external, seed);
-        assert!(told.len() == 1 && told[0].starts_with(&format!("external.{key} is the address of node 1001")), "{told:?}");
+        let external_warnings = external_warnings(external, seed);
+        assert!(
+            external_warnings.len() == 1 && external_warnings[0].starts_with(&format!("external.{key} is the address of node 1001")),
+            "{external_warnings:?}"
+        );
     }
-    for (external, named) in [("ip: 10.0.0.2", seed), ("", seed), ("ip: 10.0.0.1", "initNodes: ['1001@10.0.0.1:1', '1002@10.0.0.1:2']")] {
-        assert_eq!(told(external, named), [""; 0], "{external} {named}");
+    for (external, peers) in [("ip: 10.0.0.2", seed), ("", seed), ("ip: 10.0.0.1", "initNodes: ['1001@10.0.0.1:1', '1002@10.0.0.1:2']")] {
+        assert_eq!(external_warnings(external, peers), [""; 0], "{external} {peers}");
     }
 }
 
 #[test]
-fn a_limit_that_cannot_be_kept_is_told() {
-    let loaded = yaml("retention: {maxAge: 90d, types: {2: {maxAge: 10m, maxCount: 1000}, 9: {maxAge: 0}}}").unwrap();
-    let of_retention: Vec<_> = loaded.warnings.iter().filter(|warning| warning.starts_with("retention.")).collect();
-    assert!(matches!(of_retention[..], [warning] if warning.starts_with("retention.types.2.maxAge is below 1h")), "{of_retention:?}");
+fn warns_about_retention_below_one_hour() {
+    let loaded = load_yaml("retention: {maxAge: 90d, types: {2: {maxAge: 10m, maxCount: 1000}, 9: {maxAge: 0}}}").unwrap();
+    let retention_warnings: Vec<_> = loaded.warnings.iter().filter(|warning| warning.starts_with("retention.")).collect();
+    assert!(
+        matches!(retention_warnings[..], [warning] if warning.starts_with("retention.types.2.maxAge is below 1h")),
+        "{retention_warnings:?}"
+    );
     let retention = loaded.config.retention;
     assert_eq!((retention.types.group.max_count, retention.types.live.max_age), (Some(Exact(1000)), Some(Exact(Duration::ZERO))));
 }
 
 /// Values that are probably mistakes (no unit, too small, too large or malformed): key, value, and the advice expected in the message.
-const NOT_MEANT: &[(&str, &str, &str)] = &[
+const LIKELY_MISTAKES: &[(&str, &str, &str)] = &[
     ("connIdleTime", "180", "a time with its unit: write 180s or 180m"),
     ("tag.expire", "20", "write 20s, 20m or 20h"),
     ("jwt.expire", "30", "write 30m, 30h or 30d"),
@@ -544,76 +557,79 @@ const NOT_MEANT: &[(&str, &str, &str)] = &[
 ];
 
 #[test]
-fn a_start_goes_on_without_a_value_that_nobody_can_mean() {
-    for &(key, value, offer) in NOT_MEANT {
+fn likely_mistakes_are_ignored_with_advice() {
+    for &(key, value, advice) in LIKELY_MISTAKES {
         let flags = [(key, value.to_owned(), "--x")];
         let variable = format!("WK_{}", key.to_ascii_uppercase().replace('.', "_"));
-        let typed = Inputs { flags: &flags, ..Inputs::default() };
-        let exported = Inputs { env: Env::from_pairs([(variable.as_str(), value)]), ..Inputs::default() };
-        for inputs in [typed, exported] {
+        let from_flag = Inputs { flags: &flags, ..Inputs::default() };
+        let from_env = Inputs { env: Env::from_pairs([(variable.as_str(), value)]), ..Inputs::default() };
+        for inputs in [from_flag, from_env] {
             let loaded = load(&inputs).unwrap();
             assert_eq!(loaded.config, load(&Inputs::default()).unwrap().config, "{key}: {value} holds");
-            let said: Vec<String> = loaded.left_out.iter().map(Problem::as_left_out).collect();
-            assert!(matches!(said.as_slice(), [one] if one.starts_with(key) && one.contains(offer)), "{key}: {said:?}");
+            let messages: Vec<String> = loaded.ignored_values.iter().map(Problem::to_ignored_warning).collect();
+            assert!(
+                matches!(messages.as_slice(), [warning] if warning.starts_with(key) && warning.contains(advice)),
+                "{key}: {messages:?}"
+            );
         }
     }
     // Other problems are reported at the same time.
-    let told = yaml("retention: {maxAge: 90}\nconnIdleTime: 5x\n").unwrap_err().to_string();
-    assert!(told.contains("retention.maxAge") && told.contains("connIdleTime"), "{told}");
+    let error = load_yaml("retention: {maxAge: 90}\nconnIdleTime: 5x\n").unwrap_err().to_string();
+    assert!(error.contains("retention.maxAge") && error.contains("connIdleTime"), "{error}");
 }
 
 #[test]
-fn values_that_can_be_meant_hold() {
+fn plausible_values_are_accepted() {
     let text = "connIdleTime: 180000000000\ntag: {expire: 60000000000}\nretention: {maxAge: 0, totalBytes: 53687091200, maxBytes: 1MB}\n\
                 limits: {frameBytes: 65536}\nchannelRuntime: {batchBytes: 64KB}\nplugin: {timeout: 500000000}\ngateway: {pingAfter: 1 m}\n\
                 external: {ip: im.example.com}\nstorage: {flushEvery: 20000000000}\nsupervisor: {daemons: {api: {filesMax: 64, stopTimeout: 0}}}\n";
-    let loaded = yaml(text).unwrap();
-    assert!(loaded.left_out.is_empty(), "{:?}", loaded.left_out);
+    let loaded = load_yaml(text).unwrap();
+    assert!(loaded.ignored_values.is_empty(), "{:?}", loaded.ignored_values);
     assert_eq!((loaded.config.conn_idle_time, loaded.config.plugin.timeout), (Duration::from_secs(180), Duration::from_millis(500)));
     assert_eq!(
         (loaded.config.retention.total_bytes, loaded.config.storage.flush_every),
         (Some(Exact(ByteSize::gib(50))), Duration::from_secs(20))
     );
     // The first releases also accepted nanoseconds for retention limits.
-    let nanoseconds = yaml("retention: {maxAge: 7776000000000000, types: {2: {maxAge: 3600000000000}}}").unwrap();
+    let nanoseconds = load_yaml("retention: {maxAge: 7776000000000000, types: {2: {maxAge: 3600000000000}}}").unwrap();
     let (all, groups) = (nanoseconds.config.retention.max_age, nanoseconds.config.retention.types.group.max_age);
     assert_eq!((all, groups), (Some(Exact(Duration::from_secs(90 * 86_400))), Some(Exact(Duration::from_secs(3600)))));
-    assert!(nanoseconds.left_out.is_empty(), "{:?}", nanoseconds.left_out);
+    assert!(nanoseconds.ignored_values.is_empty(), "{:?}", nanoseconds.ignored_values);
     // The first releases also accepted small sizes.
-    let small = yaml("retention: {maxBytes: 20KB, totalBytes: 500000, types: {2: {maxBytes: 100KB}}}").unwrap();
+    let small = load_yaml("retention: {maxBytes: 20KB, totalBytes: 500000, types: {2: {maxBytes: 100KB}}}").unwrap();
     let (all, size) = (&small.config.retention, |size| Some(Exact(size)));
     assert_eq!((all.max_bytes, all.total_bytes), (size(ByteSize::kib(20)), size(ByteSize(500_000))));
     assert_eq!(all.types.group.max_bytes, size(ByteSize::kib(100)));
-    assert!(small.left_out.is_empty(), "{:?}", small.left_out);
+    assert!(small.ignored_values.is_empty(), "{:?}", small.ignored_values);
     // An environment variable overrides the file, so the value in the file does not matter.
-    let mended = with_env("retention: {maxAge: 90}", &[("WK_RETENTION_MAXAGE", "90d")]).unwrap();
-    assert!(mended.left_out.is_empty() && mended.config.retention.max_age == Some(Exact(Duration::from_secs(90 * 86_400))));
+    let overridden = load_with_env("retention: {maxAge: 90}", &[("WK_RETENTION_MAXAGE", "90d")]).unwrap();
+    assert!(overridden.ignored_values.is_empty() && overridden.config.retention.max_age == Some(Exact(Duration::from_secs(90 * 86_400))));
     // The configuration from a supervisor was checked before, and has no units.
     assert_eq!(Config::from_json(&loaded.config.to_json()).unwrap(), loaded.config);
 }
 
 #[test]
-fn addresses_that_nothing_asked_count_as_not_set() {
+fn unused_invalid_urls_are_cleared() {
     for (text, key) in [
         ("datasource: {addr: \"backend:8080\"}", "datasource.addr"),
         ("agent: {webhook: {httpAddr: \"backend:8080\"}}", "agent.webhook.httpAddr"),
         ("webhook: {httpAddr: \"backend:8080\", focusEvents: [msg.offline]}", "webhook.httpAddr"),
     ] {
-        let loaded = yaml(text).unwrap();
+        let loaded = load_yaml(text).unwrap();
         let config = &loaded.config;
-        let set =
+        let any_set =
             [&config.datasource.addr, &config.agent.webhook_http_addr, &config.webhook.http_addr].into_iter().any(|url| !url.is_empty());
-        assert!(!set && loaded.warnings.iter().any(|warning| warning.starts_with(&format!("{key} counts as not set"))), "{loaded:?}");
+        assert!(!any_set && loaded.warnings.iter().any(|warning| warning.starts_with(&format!("{key} counts as not set"))), "{loaded:?}");
     }
 }
 
 #[test]
-fn what_has_no_effect_is_told() {
+fn warns_about_keys_without_effect() {
     let text = "auth: {on: false, kind: jwt}\npprofOn: true\nlogger: {lineNum: true}\nchannel: {onlineCmdChannelId: x}\n\
                 cluster: {apiUrl: \"http://x\"}\nbenchApi: {token: t}\n\
                 webhook: {httpAddr: \"http://b\", grpcAddr: \"b:6979\", focusEvents: [msg.notfy, msg.offline]}\n";
-    let warnings = yaml(text).unwrap().warnings.join("\n");
-    for key in crate::unused::UNREAD.iter().chain(&["webhook.httpAddr"]) {
+    let warnings = load_yaml(text).unwrap().warnings.join("\n");
+    for key in crate::unused::UNUSED_SCHEMA_KEYS.iter().chain(&["webhook.httpAddr"]) {
         assert!(warnings.contains(&format!("no effect: {key}")), "{key} is missing in\n{warnings}");
     }
     assert!(warnings.contains("there is no event \"msg.notfy\", only msg.notify, msg.offline"), "{warnings}");

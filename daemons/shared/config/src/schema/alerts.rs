@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::{h, s};
-use crate::value::{Secret, named};
+use crate::value::{Secret, named_enum};
 
-named! {
+named_enum! {
     /// Language of the alerts.
     Language {
         /// English.
@@ -16,7 +16,7 @@ named! {
     }
 }
 
-named! {
+named_enum! {
     /// Format of the alerts for a receiver.
     AlertKind {
         /// Derived from the address.
@@ -38,7 +38,7 @@ named! {
 }
 
 /// Host names of chat services.
-const CHATS: [(&str, AlertKind); 5] = [
+const CHAT_HOSTS: [(&str, AlertKind); 5] = [
     ("hooks.slack.com", AlertKind::Slack),
     ("open.feishu.cn", AlertKind::Feishu),
     ("open.larksuite.com", AlertKind::Feishu),
@@ -82,13 +82,13 @@ section! {
 impl AlertReceiver {
     /// Returns the format of the alerts, never [`AlertKind::Auto`].
     #[must_use]
-    pub fn takes(&self) -> AlertKind {
+    pub fn effective_kind(&self) -> AlertKind {
         let (scheme, rest) = self.url.expose().split_once("://").unwrap_or_default();
         let host = rest.split(['/', '?', '#', ':']).next().unwrap_or_default();
         match self.kind {
             AlertKind::Auto if scheme.to_ascii_lowercase().starts_with("smtp") => AlertKind::Mail,
             AlertKind::Auto => {
-                CHATS.iter().find(|(known, _)| host.eq_ignore_ascii_case(known)).map_or(AlertKind::Webhook, |(_, kind)| *kind)
+                CHAT_HOSTS.iter().find(|(chat_host, _)| host.eq_ignore_ascii_case(chat_host)).map_or(AlertKind::Webhook, |(_, kind)| *kind)
             }
             kind => kind,
         }

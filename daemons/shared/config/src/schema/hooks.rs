@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use super::{ms, s};
-use crate::value::{Item, Secret, named};
+use crate::value::{ListItem, Secret, named_enum};
 
-named! {
-    /// Handling of a message when a hook does not answer.
+named_enum! {
+    /// Handling of a message when a hook does not respond.
     OnTimeout {
         /// The message is sent.
         #[default]
@@ -38,7 +38,7 @@ impl Pull {
     ];
 }
 
-impl Item for Pull {
+impl ListItem for Pull {
     const ALLOWED: &'static str = "a list of channelInfo, subscribers, blacklist, whitelist";
     fn parse(text: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|(_, name)| name.eq_ignore_ascii_case(text)).map(|(pull, _)| pull)
@@ -64,9 +64,9 @@ section! {
         url: String = String::new(), "url";
         /// Channel types whose messages are sent to the backend. Default: all.
         channel_types: Vec<u8> = Vec::new(), "channelTypes";
-        /// Timeout of the answer. Default 1s.
+        /// Timeout of the response. Default 1s.
         timeout: Duration = s(1), "timeout", ms(10)..=s(3);
-        /// Decides whether a message without an answer is sent or refused. Default allow.
+        /// Decides whether a message without a response is sent or refused. Default allow.
         on_timeout: OnTimeout = OnTimeout::Allow, "onTimeout";
         /// Secrets to sign each request, as for webhook endpoints. Two are possible while the secret is being changed. Default: none.
         secret: Vec<Secret> = Vec::new(), "secret";

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::{ms, s};
-use crate::value::{ByteSize, Item, Secret, named};
+use crate::value::{ByteSize, ListItem, Secret, named_enum};
 
-named! {
+named_enum! {
     /// Order in which plugins see a message.
     PluginOrder {
         /// The plugin with the largest priority is first.
@@ -28,9 +28,9 @@ section! {
         /// Memory limit of each plugin. A plugin that exceeds it is restarted. Default 1GB.
         memory: ByteSize = ByteSize::gib(1), "memory", ByteSize::mib(16)..=ByteSize::gib(1024);
         /// Memory limits of single plugins, as `<number>=<size>`.
-        memory_of: Vec<MemoryOf> = Vec::new(), "memoryOf";
+        memory_of: Vec<PluginMemoryLimit> = Vec::new(), "memoryOf";
         /// Environment variables for plugins, as `<name>=<value>`.
-        env: Vec<Variable> = Vec::new(), "env";
+        env: Vec<EnvVar> = Vec::new(), "env";
         /// Timeout for one plugin to check a message before it is sent. Default 1s.
         timeout: Duration = s(1), "timeout", ms(10)..=s(60);
         /// Timeout for all plugins together to check a message before it is sent. Default 2s.
@@ -63,35 +63,35 @@ section! {
 
 /// Memory limit of one plugin.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MemoryOf {
+pub struct PluginMemoryLimit {
     /// Id ("number") of the plugin, such as `wk.plugin.search`.
-    pub no: String,
+    pub plugin_no: String,
     /// Memory limit.
     pub bytes: ByteSize,
 }
 
-impl Item for MemoryOf {
+impl ListItem for PluginMemoryLimit {
     const ALLOWED: &'static str = "plugins with a size each, such as wk.plugin.search=4GB";
     fn parse(text: &str) -> Option<Self> {
-        let (no, size) = text.rsplit_once('=')?;
+        let (plugin_no, size) = text.rsplit_once('=')?;
         let bytes = ByteSize::parse(size.trim()).filter(|bytes| *bytes >= ByteSize::mib(16))?;
-        (!no.trim().is_empty()).then(|| Self { no: no.trim().to_owned(), bytes })
+        (!plugin_no.trim().is_empty()).then(|| Self { plugin_no: plugin_no.trim().to_owned(), bytes })
     }
     fn show(&self) -> String {
-        format!("{}={}", self.no, self.bytes.0)
+        format!("{}={}", self.plugin_no, self.bytes.0)
     }
 }
 
 /// Environment variable. Its value may be a password.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Variable {
+pub struct EnvVar {
     /// Name.
     pub name: String,
     /// Value.
     pub value: Secret,
 }
 
-impl Item for Variable {
+impl ListItem for EnvVar {
     const ALLOWED: &'static str = "variables as NAME=value";
     const SECRET: bool = true;
     fn parse(text: &str) -> Option<Self> {

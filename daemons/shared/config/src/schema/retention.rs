@@ -68,7 +68,7 @@ section! {
 
 impl RetentionTypes {
     /// Returns each channel type with its limits.
-    pub fn each(&self) -> impl Iterator<Item = (u8, &RetentionOfType)> {
+    pub fn iter(&self) -> impl Iterator<Item = (u8, &RetentionOfType)> {
         let all = [
             &self.person,
             &self.group,

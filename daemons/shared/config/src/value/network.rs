@@ -6,45 +6,45 @@ use std::net::IpAddr;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Network {
     address: u128,
-    v4: bool,
+    is_v4: bool,
     mask: u128,
 }
 
 /// The text is not an address or network.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("proxyProtocol.trusted: {0:?} is not an IP address or network")]
-pub struct BadNetwork(pub String);
+pub struct ParseNetworkError(pub String);
 
 impl Network {
     /// True when the network contains the address.
     pub fn contains(&self, ip: IpAddr) -> bool {
-        let (bits, v4) = bits(ip);
-        v4 == self.v4 && bits & self.mask == self.address
+        let (bits, is_v4) = to_bits(ip);
+        is_v4 == self.is_v4 && bits & self.mask == self.address
     }
 }
 
 impl std::str::FromStr for Network {
-    type Err = BadNetwork;
+    type Err = ParseNetworkError;
 
-    fn from_str(text: &str) -> Result<Self, BadNetwork> {
-        let bad = || BadNetwork(text.to_owned());
-        let (ip, length) = match text.split_once('/') {
-            Some((ip, length)) => (ip, Some(length.parse::<u32>().map_err(|_| bad())?)),
+    fn from_str(text: &str) -> Result<Self, ParseNetworkError> {
+        let error = || ParseNetworkError(text.to_owned());
+        let (ip, prefix_len) = match text.split_once('/') {
+            Some((ip, prefix_len)) => (ip, Some(prefix_len.parse::<u32>().map_err(|_| error())?)),
             None => (text, None),
         };
-        let (address, v4) = bits(ip.parse().map_err(|_| bad())?);
-        let width = if v4 { 32 } else { 128 };
-        let length = length.unwrap_or(width);
-        if length > width {
-            return Err(bad());
+        let (address, is_v4) = to_bits(ip.parse().map_err(|_| error())?);
+        let width = if is_v4 { 32 } else { 128 };
+        let prefix_len = prefix_len.unwrap_or(width);
+        if prefix_len > width {
+            return Err(error());
         }
-        let mask = u128::MAX.checked_shl(width - length).unwrap_or(0) & (u128::MAX >> (128 - width));
-        Ok(Self { address: address & mask, v4, mask })
+        let mask = u128::MAX.checked_shl(width - prefix_len).unwrap_or(0) & (u128::MAX >> (128 - width));
+        Ok(Self { address: address & mask, is_v4, mask })
     }
 }
 
 /// Returns the address as a number, and whether it is IPv4, including IPv4 addresses that are mapped to IPv6.
-fn bits(ip: IpAddr) -> (u128, bool) {
+fn to_bits(ip: IpAddr) -> (u128, bool) {
     match ip.to_canonical() {
         IpAddr::V4(ip) => (u128::from(ip.to_bits()), true),
         IpAddr::V6(ip) => (ip.to_bits(), false),
@@ -56,12 +56,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn networks_contain_what_they_say() {
-        let inside = |network: &str, ip: &str| network.parse::<Network>().unwrap().contains(ip.parse().unwrap());
-        assert!(inside("10.0.0.0/8", "10.255.1.2") && !inside("10.0.0.0/8", "11.0.0.1"));
-        assert!(inside("10.0.0.1", "::ffff:10.0.0.1") && !inside("10.0.0.1", "10.0.0.2"));
-        assert!(inside("fd00::/8", "fd12::1") && !inside("fd00::/8", "10.0.0.1"));
-        assert!(inside("0.0.0.0/0", "1.2.3.4") && inside("::/0", "::1"));
+    fn parses_cidr_and_matches_addresses() {
+        let contains = |network: &str, ip: &str| network.parse::<Network>().unwrap().contains(ip.parse().unwrap());
+        assert!(contains("10.0.0.0/8", "10.255.1.2") && !contains("10.0.0.0/8", "11.0.0.1"));
+        assert!(contains("10.0.0.1", "::ffff:10.0.0.1") && !contains("10.0.0.1", "10.0.0.2"));
+        assert!(contains("fd00::/8", "fd12::1") && !contains("fd00::/8", "10.0.0.1"));
+        assert!(contains("0.0.0.0/0", "1.2.3.4") && contains("::/0", "::1"));
         for text in ["", "x", "10.0.0.0/33", "10.0.0.0/", "::1/129"] {
             assert!(text.parse::<Network>().is_err(), "{text}");
         }

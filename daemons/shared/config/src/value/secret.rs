@@ -3,7 +3,7 @@
 use std::any::Any;
 use std::fmt;
 
-use super::{Item, Raw, Value};
+use super::{ListItem, RawValue, Value};
 
 /// Text that `Debug` never shows.
 #[derive(Clone, PartialEq, Eq, Default)]
@@ -31,7 +31,7 @@ impl fmt::Debug for Secret {
 }
 
 impl Value for Secret {
-    fn set(&mut self, raw: &Raw) -> Result<bool, String> {
+    fn set(&mut self, raw: &RawValue) -> Result<bool, String> {
         let text = raw.text()?;
         if text.is_empty() {
             return Ok(false);
@@ -53,7 +53,7 @@ impl Value for Secret {
     }
 }
 
-impl Item for Secret {
+impl ListItem for Secret {
     const ALLOWED: &'static str = "a list of words";
     const SECRET: bool = true;
     fn parse(text: &str) -> Option<Self> {

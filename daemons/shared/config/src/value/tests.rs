@@ -1,20 +1,20 @@
 use super::*;
 
-fn text(s: &str) -> Raw {
-    Raw::Text(s.into())
+fn text(s: &str) -> RawValue {
+    RawValue::Text(s.into())
 }
 
 #[test]
-fn durations_follow_go_and_know_days() {
-    for (t, want) in [
+fn parses_go_durations_and_days() {
+    for (t, expected) in [
         ("500ms", Duration::from_millis(500)),
         ("1h30m", Duration::from_secs(5400)),
         ("1.5s", Duration::from_millis(1500)),
         ("30d", Duration::from_secs(30 * 86400)),
         ("1000000", Duration::from_millis(1)),
     ] {
-        assert_eq!(parse_duration(t), Some(want), "{t}");
-        assert_eq!(parse_duration(&show_duration(&want)), Some(want));
+        assert_eq!(parse_duration(t), Some(expected), "{t}");
+        assert_eq!(parse_duration(&format_duration(&expected)), Some(expected));
     }
     for t in ["5", "5x", "s", "1w", "-1s", "1..5s", "1e9999s"] {
         assert!(t == "5" || parse_duration(t).is_none(), "{t}");
@@ -22,7 +22,7 @@ fn durations_follow_go_and_know_days() {
 }
 
 #[test]
-fn sizes() {
+fn parses_sizes() {
     assert_eq!(ByteSize::parse("512KB"), Some(ByteSize::kib(512)));
     assert_eq!(ByteSize::parse("1 gb"), Some(ByteSize::gib(1)));
     assert_eq!(ByteSize::parse("77"), Some(ByteSize(77)));
@@ -31,7 +31,7 @@ fn sizes() {
 }
 
 #[test]
-fn addresses() {
+fn parses_addresses() {
     assert_eq!(ListenAddr::parse("tcp://0.0.0.0:5100"), Some(ListenAddr::any(5100)));
     assert_eq!(ListenAddr::parse("localhost:1"), Some(ListenAddr::local(1)));
     assert_eq!(ListenAddr::parse(":5100"), Some(ListenAddr::any(5100)));
@@ -49,7 +49,7 @@ fn empty_text_keeps_the_default() {
     let mut d = Duration::from_secs(7);
     assert_eq!(d.set(&text("")), Ok(false));
     assert_eq!(d, Duration::from_secs(7));
-    assert!(d.set(&Raw::List(vec![])).is_err());
+    assert!(d.set(&RawValue::List(vec![])).is_err());
     let mut nodes: Vec<PeerNode> = Vec::new();
     assert_eq!(nodes.set(&text("1@a:1 2@b:2")), Ok(true));
     assert_eq!(nodes.len(), 2);
@@ -57,6 +57,6 @@ fn empty_text_keeps_the_default() {
 }
 
 #[test]
-fn secrets_do_not_show() {
+fn secret_debug_is_masked() {
     assert_eq!(format!("{:?}", Secret::new("hunter2")), "Secret(***)");
 }

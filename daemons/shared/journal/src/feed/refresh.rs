@@ -7,20 +7,20 @@ use wk_proto::cluster::v1 as pb;
 use super::Feed;
 use crate::consumer::Message;
 use crate::journal::Journal;
-use crate::limits::READ_RETRY_PAUSE;
+use crate::limits::READ_RETRY_DELAY;
 
 /// Counter that grows whenever messages that were read earlier may be outdated.
 #[derive(Debug, Default)]
-pub(super) struct Epoch {
+pub(super) struct ChangeEpoch {
     number: u64,
     changed_ms: i64,
     /// The queue has deleted messages that the cursor has not passed yet.
     has_deleted: bool,
 }
 
-impl Epoch {
-    pub(super) fn now(&mut self, journal: &dyn Journal) -> u64 {
-        let changed_ms = journal.changed_ms();
+impl ChangeEpoch {
+    pub(super) fn current(&mut self, journal: &dyn Journal) -> u64 {
+        let changed_ms = journal.last_change_ms();
         self.number += u64::from(std::mem::replace(&mut self.changed_ms, changed_ms) != changed_ms);
         self.number
     }
@@ -34,13 +34,15 @@ impl Epoch {
 impl Feed {
     /// Refreshes the messages of the next batch. False: the cluster did not answer, so nothing may be sent.
     pub(super) async fn refresh_batch(&mut self) -> bool {
-        let epoch = self.epoch.now(self.parts.journal());
+        let epoch = self.epoch.current(self.shared.journal());
         // A refreshed batch may have room for further messages.
-        while let Some(places) = self.queue.batch(self.trial.size(), self.parts.terms.pace.bytes).map(|batch| batch.places) {
-            if places.iter().all(|at| self.queue.outdated(*at, epoch).is_none()) {
+        while let Some(positions) =
+            self.queue.next_batch(self.sizer.size(), self.shared.config.batch_limits.bytes_max).map(|batch| batch.positions)
+        {
+            if positions.iter().all(|position| self.queue.outdated(*position, epoch).is_none()) {
                 break;
             }
-            if !self.refresh(&places).await {
+            if !self.refresh(&positions).await {
                 return false;
             }
         }
@@ -48,31 +50,31 @@ impl Feed {
     }
 
     /// Refreshes the messages at these positions, which stay valid. False: the cluster did not answer, so they may not be sent.
-    pub(super) async fn refresh(&mut self, places: &[usize]) -> bool {
-        let epoch = self.epoch.now(self.parts.journal());
-        let outdated = |at: &usize| Some((*at, self.queue.outdated(*at, epoch)?.clone()));
+    pub(super) async fn refresh(&mut self, positions: &[usize]) -> bool {
+        let epoch = self.epoch.current(self.shared.journal());
+        let outdated = |position: &usize| Some((*position, self.queue.outdated(*position, epoch)?.clone()));
         let (deletions, messages): (Vec<_>, Vec<_>) =
-            places.iter().filter_map(outdated).partition(|(_, message)| message.change == pb::MessageChange::Delete);
-        let copies: Vec<_> = messages.iter().map(|(_, message)| copy(message)).collect();
-        let current = match self.stop.run_until_cancelled(self.parts.journal().current(&copies)).await {
+            positions.iter().filter_map(outdated).partition(|(_, message)| message.change == pb::MessageChange::Delete);
+        let copies: Vec<_> = messages.iter().map(|(_, message)| to_message_copy(message)).collect();
+        let current = match self.stop.run_until_cancelled(self.shared.journal().current_versions(&copies)).await {
             Some(Ok(current)) if current.len() == copies.len() => current,
-            failed => {
-                tracing::debug!(consumer = &*self.parts.name, ?failed, "waiting messages could not be compared with the stored ones");
-                self.pause(READ_RETRY_PAUSE).await;
+            result => {
+                tracing::debug!(consumer = &*self.shared.name, ?result, "waiting messages could not be compared with the stored ones");
+                self.sleep_unless_stopped(READ_RETRY_DELAY).await;
                 return false;
             }
         };
-        for ((at, message), current) in messages.iter().zip(current) {
+        for ((position, message), current) in messages.iter().zip(current) {
             if current.deleted || !current.record.is_empty() {
-                let new = (!current.deleted).then(|| self.rebuild(message, current.record)).flatten();
-                if new.is_none() {
-                    self.pending(-1);
+                let updated = (!current.deleted).then(|| self.rebuild(message, current.record)).flatten();
+                if updated.is_none() {
+                    self.adjust_pending(-1);
                     self.epoch.has_deleted = true;
                 }
-                self.queue.replace(*at, new);
+                self.queue.replace(*position, updated);
             }
         }
-        deletions.iter().chain(&messages).for_each(|(at, _)| self.queue.confirm(*at, epoch));
+        deletions.iter().chain(&messages).for_each(|(position, _)| self.queue.mark_current(*position, epoch));
         true
     }
 
@@ -80,19 +82,19 @@ impl Feed {
     fn rebuild(&self, old: &Message, records: bytes::Bytes) -> Option<Message> {
         let (channel, change) = (Some(pb::ChannelRef::clone(&old.channel)), old.change.into());
         let entry = pb::JournalEntry { channel, count: 1, records, timestamp: old.timestamp_s, change, ..pb::JournalEntry::default() };
-        self.parts.consumer.messages(&entry)?.pop()
+        self.shared.consumer.decode_entry(&entry)?.pop()
     }
 
     /// Moves the cursor past the messages that [`Self::refresh`] has dropped.
     pub(super) fn skip_deleted(&mut self) {
         if std::mem::take(&mut self.epoch.has_deleted) {
-            let upto = self.queue.skip_empty();
-            self.moved(upto);
+            let upto = self.queue.skip_placeholders();
+            self.advance_cursor(upto);
         }
     }
 }
 
-fn copy(message: &Message) -> pb::MessageCopy {
+fn to_message_copy(message: &Message) -> pb::MessageCopy {
     let channel = Some(pb::ChannelRef::clone(&message.channel));
     pb::MessageCopy { channel, seq: message.seq, version: message.version, receivers: Vec::new() }
 }

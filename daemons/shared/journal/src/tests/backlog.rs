@@ -2,195 +2,201 @@
 
 use super::*;
 
-impl Run {
-    fn dead(&self) -> Vec<u64> {
-        self.journal.dead.lock().iter().map(|letter| letter.key.as_ref().unwrap().number).collect()
+impl Fixture {
+    fn dead_letter_ids(&self) -> Vec<u64> {
+        self.journal.dead_letters.lock().iter().map(|dead_letter| dead_letter.key.as_ref().unwrap().number).collect()
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_message_that_is_refused_alone_is_a_dead_letter_and_the_others_arrive() {
-    let journal = Memory::new(2);
-    let sink = Arc::new(Sink { refuses: Mutex::new([7].into()), ..Sink::default() });
-    let run = Run::start(journal, sink, 100).await;
-    run.journal.append(0, 1, 2, &(1..=50).collect::<Vec<u8>>());
-    run.journal.saved(0, 1).await;
-    assert_eq!((run.dead(), run.sink.ids()), (vec![7], (1..=50).filter(|id| *id != 7).collect()));
-    let letter = run.journal.dead.lock()[0].clone();
+async fn refused_message_is_dead_lettered_and_others_arrive() {
+    let journal = MemoryJournal::new(2);
+    let consumer = Arc::new(FakeConsumer { refused_ids: Mutex::new([7].into()), ..FakeConsumer::default() });
+    let fixture = Fixture::start(journal, consumer, 100).await;
+    fixture.journal.append(0, 1, 2, &(1..=50).collect::<Vec<u8>>());
+    fixture.journal.wait_saved(0, 1).await;
+    assert_eq!((fixture.dead_letter_ids(), fixture.consumer.accepted_ids()), (vec![7], (1..=50).filter(|id| *id != 7).collect()));
+    let dead_letter = fixture.journal.dead_letters.lock()[0].clone();
     // 12 tries: three pairs before other messages are tried, then three pairs that each follow an accepted message.
-    assert_eq!((letter.attempts, letter.reason.as_str(), letter.key.unwrap().endpoint.as_str()), (12, "no", "e"));
-    assert!(matches!(letter.what, Some(pb::dead_letter::What::Message(place)) if place.seq == 1));
-    run.end().await;
+    assert_eq!((dead_letter.attempts, dead_letter.reason.as_str(), dead_letter.key.unwrap().endpoint.as_str()), (12, "no", "e"));
+    assert!(matches!(dead_letter.what, Some(pb::dead_letter::What::Message(position)) if position.seq == 1));
+    fixture.shutdown().await;
 }
 
 /// No other channel has messages, so newer messages of the same channel are used to test the consumer.
 #[tokio::test(start_paused = true)]
-async fn refused_messages_at_the_front_do_not_hold_their_channel() {
-    let journal = Memory::new(1);
-    let sink = Arc::new(Sink { refuses: Mutex::new([1, 2, 3, 4].into()), ..Sink::default() });
-    let run = Run::start(journal, sink, 100).await;
-    run.journal.append(0, 1, 2, &[1, 2, 3, 4, 5]);
-    run.journal.append(0, 2, 2, &[6]);
-    run.until(|run| run.sink.ids().len() == 2).await;
+async fn refused_head_messages_do_not_block_channel_forever() {
+    let journal = MemoryJournal::new(1);
+    let consumer = Arc::new(FakeConsumer { refused_ids: Mutex::new([1, 2, 3, 4].into()), ..FakeConsumer::default() });
+    let fixture = Fixture::start(journal, consumer, 100).await;
+    fixture.journal.append(0, 1, 2, &[1, 2, 3, 4, 5]);
+    fixture.journal.append(0, 2, 2, &[6]);
+    fixture.wait_until(|fixture| fixture.consumer.accepted_ids().len() == 2).await;
     // Each refused message becomes a dead letter only after three more refusals, with other messages accepted in between.
     for id in 7..=20 {
-        run.journal.append(0, u64::from(id), 2, &[id]);
+        fixture.journal.append(0, u64::from(id), 2, &[id]);
         tokio::time::sleep(Duration::from_secs(60)).await;
     }
-    run.journal.saved(0, 20).await;
-    assert_eq!(run.dead(), [1, 2, 3, 4]);
-    let mut taken = run.sink.ids();
-    taken.sort_unstable();
-    assert_eq!(taken, (5..=20).collect::<Vec<u8>>(), "each once");
-    run.end().await;
+    fixture.journal.wait_saved(0, 20).await;
+    assert_eq!(fixture.dead_letter_ids(), [1, 2, 3, 4]);
+    let mut accepted = fixture.consumer.accepted_ids();
+    accepted.sort_unstable();
+    assert_eq!(accepted, (5..=20).collect::<Vec<u8>>(), "each once");
+    fixture.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_consumer_that_refuses_everything_loses_nothing() {
-    let journal = Memory::new(2);
-    let sink = Arc::new(Sink { refuses_all: AtomicBool::new(true), ..Sink::default() });
-    let run = Run::start(journal, sink, 100).await;
-    run.journal.append(0, 1, 2, &[1, 2, 3]);
-    run.journal.append_to("h", (0, 2, 2), &[4]);
-    run.journal.append(1, 1, 2, &[5]);
+async fn consumer_that_refuses_everything_loses_nothing() {
+    let journal = MemoryJournal::new(2);
+    let consumer = Arc::new(FakeConsumer { refuses_all: AtomicBool::new(true), ..FakeConsumer::default() });
+    let fixture = Fixture::start(journal, consumer, 100).await;
+    fixture.journal.append(0, 1, 2, &[1, 2, 3]);
+    fixture.journal.append_to("h", (0, 2, 2), &[4]);
+    fixture.journal.append(1, 1, 2, &[5]);
     tokio::time::sleep(HOUR).await;
-    let attempts = run.sink.attempts.load(Ordering::Relaxed);
+    let attempts = fixture.consumer.attempts.load(Ordering::Relaxed);
     assert!(attempts < 2_000, "{attempts} in an hour");
-    run.sink.refuses_all.store(false, Ordering::Relaxed);
-    run.journal.saved(0, 2).await;
-    run.journal.saved(1, 1).await;
-    assert!(run.dead().is_empty());
-    let mut taken = run.sink.ids();
-    taken.retain(|id| *id != 5);
-    assert_eq!(taken, [1, 2, 3, 4]);
-    run.end().await;
+    fixture.consumer.refuses_all.store(false, Ordering::Relaxed);
+    fixture.journal.wait_saved(0, 2).await;
+    fixture.journal.wait_saved(1, 1).await;
+    assert!(fixture.dead_letter_ids().is_empty());
+    let mut accepted = fixture.consumer.accepted_ids();
+    accepted.retain(|id| *id != 5);
+    assert_eq!(accepted, [1, 2, 3, 4]);
+    fixture.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_waited_for_too_long_is_passed_over_as_one_letter() {
-    let journal = Memory::new(1);
-    let sink = Arc::new(Sink { failures: AtomicUsize::new(usize::MAX), ..Sink::default() });
-    let run = Run::start(journal, sink, 2).await;
+async fn expired_messages_are_skipped_as_one_dead_letter() {
+    let journal = MemoryJournal::new(1);
+    let consumer = Arc::new(FakeConsumer { failures_left: AtomicUsize::new(usize::MAX), ..FakeConsumer::default() });
+    let fixture = Fixture::start(journal, consumer, 2).await;
     for hour in 1..=10 {
-        run.journal.append(0, u64::from(hour) * 10, 2, &[hour, hour + 100]);
+        fixture.journal.append(0, u64::from(hour) * 10, 2, &[hour, hour + 100]);
         tokio::time::sleep(HOUR).await;
     }
-    let lag = run.following.lag().await.unwrap();
-    assert_eq!((lag.messages, (run.journal.now_s() - lag.oldest_s) / 3_600), (14, 7), "{lag:?}");
-    run.sink.failures.store(0, Ordering::Relaxed);
-    run.journal.saved(0, 100).await;
-    assert_eq!(run.sink.ids(), (4..=10).flat_map(|hour| [hour, hour + 100]).collect::<Vec<u8>>());
-    let dead = run.journal.dead.lock().clone();
-    let [pb::DeadLetter { what: Some(pb::dead_letter::What::Passed(passed)), .. }] = dead.as_slice() else { unreachable!("{dead:?}") };
-    assert_eq!((passed.messages, passed.upto), (6, 30));
-    run.end().await;
+    let lag = fixture.subscription.lag().await.unwrap();
+    assert_eq!((lag.messages, (fixture.journal.now_s() - lag.oldest_timestamp_s) / 3_600), (14, 7), "{lag:?}");
+    fixture.consumer.failures_left.store(0, Ordering::Relaxed);
+    fixture.journal.wait_saved(0, 100).await;
+    assert_eq!(fixture.consumer.accepted_ids(), (4..=10).flat_map(|hour| [hour, hour + 100]).collect::<Vec<u8>>());
+    let dead_letters = fixture.journal.dead_letters.lock().clone();
+    let [pb::DeadLetter { what: Some(pb::dead_letter::What::Passed(skipped)), .. }] = dead_letters.as_slice() else {
+        unreachable!("{dead_letters:?}")
+    };
+    assert_eq!((skipped.messages, skipped.upto), (6, 30));
+    fixture.shutdown().await;
 }
 
 /// The node was down for longer than `keep_for`. The consumer is available soon after the node starts, so nothing is skipped.
 #[tokio::test(start_paused = true)]
-async fn old_messages_arrive_when_their_consumer_is_there() {
-    let journal = Memory::new(1);
+async fn expired_messages_still_reach_an_available_consumer() {
+    let journal = MemoryJournal::new(1);
     journal.append(0, 1, 2, &[1]);
     tokio::time::sleep(HOUR * 9).await;
-    let run = Run::start(journal, Arc::new(Sink { failures: AtomicUsize::new(3), ..Sink::default() }), 2).await;
-    run.journal.saved(0, 1).await;
-    assert_eq!((run.sink.ids(), run.dead()), (vec![1], vec![]));
-    run.end().await;
+    let fixture =
+        Fixture::start(journal, Arc::new(FakeConsumer { failures_left: AtomicUsize::new(3), ..FakeConsumer::default() }), 2).await;
+    fixture.journal.wait_saved(0, 1).await;
+    assert_eq!((fixture.consumer.accepted_ids(), fixture.dead_letter_ids()), (vec![1], vec![]));
+    fixture.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn skipping_passes_over_what_waits() {
-    let journal = Memory::new(1);
-    let run = Run::start(journal, Arc::new(Sink { failures: AtomicUsize::new(usize::MAX), ..Sink::default() }), 2).await;
+async fn skip_backlog_drops_waiting_messages() {
+    let journal = MemoryJournal::new(1);
+    let fixture =
+        Fixture::start(journal, Arc::new(FakeConsumer { failures_left: AtomicUsize::new(usize::MAX), ..FakeConsumer::default() }), 2).await;
     for index in 1..=9 {
-        run.journal.append(0, index, 2, &[u8::try_from(index).unwrap()]);
+        fixture.journal.append(0, index, 2, &[u8::try_from(index).unwrap()]);
     }
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert_eq!(run.following.skip().await.unwrap().messages, 9);
-    run.sink.failures.store(0, Ordering::Relaxed);
-    run.journal.append(0, 10, 2, &[10]);
-    run.journal.saved(0, 10).await;
-    assert_eq!(run.sink.ids(), [10]);
-    run.end().await;
+    assert_eq!(fixture.subscription.skip_backlog().await.unwrap().messages, 9);
+    fixture.consumer.failures_left.store(0, Ordering::Relaxed);
+    fixture.journal.append(0, 10, 2, &[10]);
+    fixture.journal.wait_saved(0, 10).await;
+    assert_eq!(fixture.consumer.accepted_ids(), [10]);
+    fixture.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_taken_can_be_had_again_since_a_time() {
-    let journal = Memory::new(2);
-    let run = Run::start(journal, Arc::default(), 100).await;
+async fn replay_resends_messages_since_a_time() {
+    let journal = MemoryJournal::new(2);
+    let fixture = Fixture::start(journal, Arc::default(), 100).await;
     for index in 1..=9 {
-        run.journal.append(0, index, 2, &[u8::try_from(index).unwrap()]);
+        fixture.journal.append(0, index, 2, &[u8::try_from(index).unwrap()]);
         tokio::time::sleep(Duration::from_secs(100)).await;
     }
     // The replay begins at this message, and ends with the last one that existed.
-    let since = (BEGIN_S + 600) * 1_000;
-    let (again, from) = run.followers.register_since("again", since).await.unwrap();
-    assert_eq!((again.starts(), from), (&[6, 0][..], since));
-    let sink = Arc::new(Sink::default());
-    let replay = again.start(Arc::clone(&sink) as _, terms(2), &run.scope);
-    run.journal.append(0, 10, 2, &[10]);
-    run.until(|run| replay.is_done() && !run.journal.saved.lock().keys().any(|(name, _)| name == "again")).await;
-    assert_eq!((sink.ids(), replay.taken().0), (vec![7, 8, 9], 3));
-    assert!(run.followers.unfinished("again").await.unwrap().is_none());
+    let since_ms = (START_TIME_S + 600) * 1_000;
+    let (registration, from_ms) = fixture.consumers.register_since("again", since_ms).await.unwrap();
+    assert_eq!((registration.start_indexes(), from_ms), (&[6, 0][..], since_ms));
+    let consumer = Arc::new(FakeConsumer::default());
+    let replay = registration.start(Arc::clone(&consumer) as _, consumer_config(2), &fixture.scope);
+    fixture.journal.append(0, 10, 2, &[10]);
+    fixture.wait_until(|fixture| replay.is_done() && !fixture.journal.cursors.lock().keys().any(|(name, _)| name == "again")).await;
+    assert_eq!((consumer.accepted_ids(), replay.accepted().0), (vec![7, 8, 9], 3));
+    assert!(fixture.consumers.unfinished_replay("again").await.unwrap().is_none());
     // A time before all messages: the replay begins with the first one.
-    assert_eq!(run.followers.register_since("again", 5).await.unwrap().1, BEGIN_S * 1_000);
-    assert_eq!(run.followers.unfinished("again").await.unwrap().unwrap().starts(), [0, 0]);
-    run.end().await;
+    assert_eq!(fixture.consumers.register_since("again", 5).await.unwrap().1, START_TIME_S * 1_000);
+    assert_eq!(fixture.consumers.unfinished_replay("again").await.unwrap().unwrap().start_indexes(), [0, 0]);
+    fixture.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_journal_is_kept_for_a_time() {
-    let journal = Memory::new(1);
-    let run = Run::start(journal, Arc::default(), 100).await;
-    let (followers, stop) = (run.followers.clone(), run.scope.stop.clone());
-    run.scope.tasks.spawn(async move { followers.keep("kept", Duration::from_secs(3_600), &stop).await });
+async fn retention_cursor_trails_by_the_retention_time() {
+    let journal = MemoryJournal::new(1);
+    let fixture = Fixture::start(journal, Arc::default(), 100).await;
+    let (consumers, stop) = (fixture.consumers.clone(), fixture.scope.stop.clone());
+    fixture.scope.tasks.spawn(async move { consumers.retain_for("kept", Duration::from_secs(3_600), &stop).await });
     for index in 1..=100 {
-        run.journal.append(0, index, 2, &[1]);
+        fixture.journal.append(0, index, 2, &[1]);
         tokio::time::sleep(Duration::from_secs(100)).await;
     }
-    let kept = run.journal.saved.lock()[&("kept".to_owned(), 0)];
-    assert!((63..=64).contains(&kept), "{kept}");
-    run.end().await;
+    let cursor = fixture.journal.cursors.lock()[&("kept".to_owned(), 0)];
+    assert!((63..=64).contains(&cursor), "{cursor}");
+    fixture.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_oldest_messages_go_while_a_disk_is_short() {
-    let journal = Memory::new(1);
-    let run = Run::start(journal, Arc::new(Sink { failures: AtomicUsize::new(usize::MAX), ..Sink::default() }), 10).await;
+async fn oldest_messages_are_skipped_while_disk_is_low() {
+    let journal = MemoryJournal::new(1);
+    let fixture =
+        Fixture::start(journal, Arc::new(FakeConsumer { failures_left: AtomicUsize::new(usize::MAX), ..FakeConsumer::default() }), 10)
+            .await;
     for id in 1..=100 {
-        run.journal.append(0, u64::from(id), 2, &[id]);
+        fixture.journal.append(0, u64::from(id), 2, &[id]);
         tokio::time::sleep(Duration::from_secs(60)).await;
     }
-    run.journal.disk_short.store(true, Ordering::Relaxed);
-    run.until(|run| !run.journal.dead.lock().is_empty()).await;
-    run.journal.disk_short.store(false, Ordering::Relaxed);
-    let letter = run.journal.dead.lock()[0].clone();
-    let Some(pb::dead_letter::What::Passed(passed)) = letter.what else { unreachable!("{letter:?}") };
-    assert!(passed.after == 0 && (9..=11).contains(&passed.upto) && letter.reason.contains("disk"), "{passed:?}");
-    run.sink.failures.store(0, Ordering::Relaxed);
-    run.journal.saved(0, 100).await;
-    let first = u8::try_from(passed.upto).unwrap() + 1;
-    assert_eq!(run.end().await.1.ids(), (first..=100).collect::<Vec<u8>>());
+    fixture.journal.disk_low.store(true, Ordering::Relaxed);
+    fixture.wait_until(|fixture| !fixture.journal.dead_letters.lock().is_empty()).await;
+    fixture.journal.disk_low.store(false, Ordering::Relaxed);
+    let dead_letter = fixture.journal.dead_letters.lock()[0].clone();
+    let Some(pb::dead_letter::What::Passed(skipped)) = dead_letter.what else { unreachable!("{dead_letter:?}") };
+    assert!(skipped.after == 0 && (9..=11).contains(&skipped.upto) && dead_letter.reason.contains("disk"), "{skipped:?}");
+    fixture.consumer.failures_left.store(0, Ordering::Relaxed);
+    fixture.journal.wait_saved(0, 100).await;
+    let first_id = u8::try_from(skipped.upto).unwrap() + 1;
+    assert_eq!(fixture.shutdown().await.1.accepted_ids(), (first_id..=100).collect::<Vec<u8>>());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_consumer_that_is_away_for_good_is_asked_now_and_then() {
-    let sink = Arc::new(Sink { failures: AtomicUsize::new(usize::MAX), ..Sink::default() });
-    let run = Run::start(Memory::new(1), Arc::clone(&sink), 1).await;
+async fn unavailable_consumer_is_retried_with_backoff() {
+    let consumer = Arc::new(FakeConsumer { failures_left: AtomicUsize::new(usize::MAX), ..FakeConsumer::default() });
+    let fixture = Fixture::start(MemoryJournal::new(1), Arc::clone(&consumer), 1).await;
     for index in 1..=3_600 {
-        run.journal.append(0, index, 2, &[1]);
+        fixture.journal.append(0, index, 2, &[1]);
         tokio::time::sleep(Duration::from_secs(10)).await;
     }
-    let attempts = run.sink.attempts.load(Ordering::Relaxed);
+    let attempts = fixture.consumer.attempts.load(Ordering::Relaxed);
     assert!(attempts < 1_300, "{attempts} in ten hours");
-    sink.failures.store(0, Ordering::Relaxed);
-    run.until(|run| !run.sink.ids().is_empty()).await;
+    consumer.failures_left.store(0, Ordering::Relaxed);
+    fixture.wait_until(|fixture| !fixture.consumer.accepted_ids().is_empty()).await;
 }
 
 /// Most messages after the consumer's cursor have been deleted, as when it is a week behind and retention is one day.
 #[tokio::test(start_paused = true)]
-async fn a_time_is_found_behind_many_deleted_messages() {
-    let journal = Memory::new(1);
+async fn seek_by_time_is_cheap_across_deleted_messages() {
+    let journal = MemoryJournal::new(1);
     for index in 1..=10_000 {
         journal.append(0, index, 2, &[1]);
     }
@@ -199,9 +205,9 @@ async fn a_time_is_found_behind_many_deleted_messages() {
     }
     tokio::time::sleep(HOUR).await;
     journal.append(0, 10_001, 2, &[1]);
-    let since = |ms| seek::older_than(&*journal, 0, 0, 10_001, ms);
+    let seek_to = |ms| seek::last_older_than(&*journal, 0, 0, 10_001, ms);
     let now_ms = journal.now_s() * 1_000;
-    assert_eq!((since(now_ms).await.unwrap(), since(now_ms + 1_000).await.unwrap()), (0, 10_001));
+    assert_eq!((seek_to(now_ms).await.unwrap(), seek_to(now_ms + 1_000).await.unwrap()), (0, 10_001));
     let reads = journal.reads.load(Ordering::Relaxed);
     assert!(reads < 300, "{reads}");
 }

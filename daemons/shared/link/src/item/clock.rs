@@ -5,7 +5,7 @@ use bytes::{Bytes, BytesMut};
 use super::Kind;
 
 /// Offset of the acceptance time in a body, for kinds that have one.
-const fn accepted_at(kind: Kind) -> Option<usize> {
+const fn accepted_ms_offset(kind: Kind) -> Option<usize> {
     match kind {
         Kind::Connect => Some(8),
         Kind::Send => Some(16),
@@ -14,12 +14,12 @@ const fn accepted_at(kind: Kind) -> Option<usize> {
     }
 }
 
-/// Converts the time in a body to the clock of this node. `ahead_ms` is the clock of the other node minus that of this node.
-pub fn on_our_clock(kind: Kind, body: Bytes, ahead_ms: i64) -> Bytes {
-    let Some(at) = accepted_at(kind) else { return body };
+/// Converts the time in a body to the clock of this node. `clock_offset_ms` is the clock of the other node minus that of this node.
+pub fn to_local_clock(kind: Kind, body: Bytes, clock_offset_ms: i64) -> Bytes {
+    let Some(offset) = accepted_ms_offset(kind) else { return body };
     let mut body = BytesMut::from(body);
-    if let Some(field) = body.get_mut(at..).and_then(|rest| rest.first_chunk_mut::<8>()) {
-        *field = u64::from_le_bytes(*field).saturating_add_signed(ahead_ms.saturating_neg()).to_le_bytes();
+    if let Some(field) = body.get_mut(offset..).and_then(|rest| rest.first_chunk_mut::<8>()) {
+        *field = u64::from_le_bytes(*field).saturating_add_signed(clock_offset_ms.saturating_neg()).to_le_bytes();
     }
     body.freeze()
 }
@@ -31,24 +31,24 @@ mod tests {
     use super::super::{Body, Connect, Send};
     use super::*;
 
-    fn moved(kind: Kind, item: &impl Encodes) -> Bytes {
+    fn encode_and_convert(kind: Kind, item: &impl Encode) -> Bytes {
         let mut out = BytesMut::new();
-        item.put(&mut out);
-        on_our_clock(kind, out.freeze(), 40)
+        item.encode_into(&mut out);
+        to_local_clock(kind, out.freeze(), 40)
     }
 
-    trait Encodes {
-        fn put(&self, out: &mut BytesMut);
+    trait Encode {
+        fn encode_into(&self, out: &mut BytesMut);
     }
 
-    impl<'a, T: Body<'a>> Encodes for T {
-        fn put(&self, out: &mut BytesMut) {
+    impl<'a, T: Body<'a>> Encode for T {
+        fn encode_into(&self, out: &mut BytesMut) {
             self.encode(out);
         }
     }
 
     #[test]
-    fn the_moment_changes_and_nothing_else() {
+    fn only_the_acceptance_time_is_converted() {
         let connect = Connect {
             conn: ConnId(u64::MAX),
             accepted_ms: 100,
@@ -60,9 +60,9 @@ mod tests {
             uid: "u",
             token: "t",
             client_key: "k",
-            peer: "p",
+            peer_addr: "p",
         };
-        assert_eq!(Connect::decode(&moved(Kind::Connect, &connect)), Ok(Connect { accepted_ms: 60, ..connect }));
+        assert_eq!(Connect::decode(&encode_and_convert(Kind::Connect, &connect)), Ok(Connect { accepted_ms: 60, ..connect }));
         let send = Send {
             conn: ConnId(u64::MAX),
             message_id: -1,
@@ -80,7 +80,7 @@ mod tests {
             msg_key: "",
             payload: b"hello",
         };
-        assert_eq!(Send::decode(&moved(Kind::Send, &send)), Ok(Send { accepted_ms: 60, ..send }));
-        assert_eq!(on_our_clock(Kind::Send, Bytes::from_static(b"short"), 40), "short");
+        assert_eq!(Send::decode(&encode_and_convert(Kind::Send, &send)), Ok(Send { accepted_ms: 60, ..send }));
+        assert_eq!(to_local_clock(Kind::Send, Bytes::from_static(b"short"), 40), "short");
     }
 }

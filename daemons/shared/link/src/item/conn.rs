@@ -4,8 +4,8 @@ use bytes::{BufMut, BytesMut};
 use wk_types::{ConnId, DeviceFlag, DeviceLevel, Reason};
 
 use super::Body;
-use crate::body;
 use crate::codec::{DecodeError, Reader, put_text};
+use crate::impl_body;
 
 /// Parsed CONNECT of a client. Settled when the user worker has updated the presence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,11 +31,11 @@ pub struct Connect<'a> {
     /// Public key of the client in base64; may be empty.
     pub client_key: &'a str,
     /// Address of the client for display: `192.0.2.1:5000`.
-    pub peer: &'a str,
+    pub peer_addr: &'a str,
 }
 
-body!(
-    Connect<'a>: conn, accepted_ms, version, json, device_flag, client_timestamp_ms, device_id, uid, token, client_key, peer
+impl_body!(
+    Connect<'a>: conn, accepted_ms, version, json, device_flag, client_timestamp_ms, device_id, uid, token, client_key, peer_addr
 );
 
 /// An authenticated connection, as the registry of the gateway stores it.
@@ -52,7 +52,7 @@ pub struct Session<'a> {
     /// True for a JSON-RPC client that uses keys in `snake_case`.
     pub snake_case: bool,
     /// True when the user logged in with a valid token. UNTIL 0.4: always false from a gateway that does not know this field.
-    pub proven: bool,
+    pub has_valid_token: bool,
     /// Device class.
     pub device_flag: DeviceFlag,
     /// Device level.
@@ -62,7 +62,7 @@ pub struct Session<'a> {
     /// AES-CBC initialisation vector (the salt).
     pub aes_iv: [u8; 16],
     /// Time of the login, in monotonic ms of the node.
-    pub since_ms: u64,
+    pub login_ms: u64,
     /// User id.
     pub uid: &'a str,
     /// Device id.
@@ -79,12 +79,14 @@ impl<'a> Body<'a> for Session<'a> {
     fn encode(&self, out: &mut BytesMut) {
         out.put_u64_le(self.conn.0);
         out.put_u8(self.version);
-        out.put_u8(u8::from(self.json) | u8::from(self.encrypted) << 1 | u8::from(self.snake_case) << 2 | u8::from(self.proven) << 3);
+        out.put_u8(
+            u8::from(self.json) | u8::from(self.encrypted) << 1 | u8::from(self.snake_case) << 2 | u8::from(self.has_valid_token) << 3,
+        );
         out.put_u8(self.device_flag.0);
         out.put_u8(self.device_level.0);
         out.put_slice(&self.aes_key);
         out.put_slice(&self.aes_iv);
-        out.put_u64_le(self.since_ms);
+        out.put_u64_le(self.login_ms);
         put_text(out, self.uid);
         put_text(out, self.device_id);
     }
@@ -99,12 +101,12 @@ impl<'a> Body<'a> for Session<'a> {
             json: bits & 1 != 0,
             encrypted: bits & 2 != 0,
             snake_case: bits & 4 != 0,
-            proven: bits & 8 != 0,
+            has_valid_token: bits & 8 != 0,
             device_flag: DeviceFlag(r.u8("device_flag")?),
             device_level: DeviceLevel(r.u8("device_level")?),
             aes_key: r.array("aes_key")?,
             aes_iv: r.array("aes_iv")?,
-            since_ms: r.u64("since_ms")?,
+            login_ms: r.u64("since_ms")?,
             uid: r.text("uid")?,
             device_id: r.text("device_id")?,
         })
@@ -113,7 +115,7 @@ impl<'a> Body<'a> for Session<'a> {
 
 /// A connection that has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Closed<'a> {
+pub struct ConnClosed<'a> {
     /// Connection id.
     pub conn: ConnId,
     /// User id.
@@ -122,7 +124,7 @@ pub struct Closed<'a> {
     pub device_flag: DeviceFlag,
 }
 
-body!(Closed<'a>: conn, uid, device_flag);
+impl_body!(ConnClosed<'a>: conn, uid, device_flag);
 
 /// A data channel that a connection has subscribed to, or unsubscribed from. It is sent after the session of the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -133,9 +135,9 @@ pub struct Subscription<'a> {
     pub channel_id: &'a str,
 }
 
-body!(Subscription<'a>: conn, channel_id);
+impl_body!(Subscription<'a>: conn, channel_id);
 
-/// Answer of the user worker to a CONNECT.
+/// Response of the user worker to a CONNECT.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Connack<'a> {
     /// Connection id.
@@ -157,7 +159,7 @@ pub struct Connack<'a> {
     /// Salt of 16 characters, or empty.
     pub salt: &'a str,
     /// True when the user logged in with a valid token. UNTIL 0.4: a worker of an earlier release omits this field, which then reads as false.
-    pub proven: bool,
+    pub has_valid_token: bool,
 }
 
 impl std::fmt::Debug for Connack<'_> {
@@ -177,7 +179,7 @@ impl<'a> Body<'a> for Connack<'a> {
         out.put_slice(&self.aes_iv);
         put_text(out, self.server_key);
         put_text(out, self.salt);
-        out.put_u8(u8::from(self.proven));
+        out.put_u8(u8::from(self.has_valid_token));
     }
 
     fn read(r: &mut Reader<'a>, _field: &'static str) -> Result<Self, DecodeError> {
@@ -191,7 +193,7 @@ impl<'a> Body<'a> for Connack<'a> {
             aes_iv: r.array("aes_iv")?,
             server_key: r.text("server_key")?,
             salt: r.text("salt")?,
-            proven: !r.is_empty() && r.u8("proven")? != 0,
+            has_valid_token: !r.is_empty() && r.u8("proven")? != 0,
         })
     }
 }
@@ -202,7 +204,7 @@ pub struct Kick<'a> {
     /// Connection id.
     pub conn: ConnId,
     /// Reason of a DISCONNECT that is sent first. `None`: none is sent.
-    pub disconnect: Option<Reason>,
+    pub disconnect_reason: Option<Reason>,
     /// Text of the DISCONNECT.
     pub text: &'a str,
     /// Delay before the gateway closes the connection. Unit: ms; 0: at once.
@@ -212,7 +214,7 @@ pub struct Kick<'a> {
 impl<'a> Body<'a> for Kick<'a> {
     fn encode(&self, out: &mut BytesMut) {
         out.put_u64_le(self.conn.0);
-        out.put_u8(self.disconnect.map_or(0, |r| r.0));
+        out.put_u8(self.disconnect_reason.map_or(0, |r| r.0));
         out.put_u32_le(self.close_after_ms);
         put_text(out, self.text);
     }
@@ -222,7 +224,7 @@ impl<'a> Body<'a> for Kick<'a> {
         let reason = r.u8("reason")?;
         Ok(Self {
             conn,
-            disconnect: (reason != 0).then_some(Reason(reason)),
+            disconnect_reason: (reason != 0).then_some(Reason(reason)),
             close_after_ms: r.u32("close_after_ms")?,
             text: r.text("text")?,
         })

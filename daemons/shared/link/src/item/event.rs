@@ -4,17 +4,17 @@ use bytes::{BufMut, BytesMut};
 use wk_types::{ChannelType, Incarnation, MessageId, MessageSeq};
 
 use super::{Body, Receivers};
-use crate::body;
 use crate::codec::{DecodeError, Reader};
+use crate::impl_body;
 
 /// An event that a backend sent. Settled when all its changes are saved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Event<'a> {
     /// Number of the event. It increases with each event within one run of the api daemon.
     /// A new owner of the channel uses it to find which events the previous owner has already saved.
-    pub number: u64,
+    pub event_number: u64,
     /// Hash of the backend's request. It identifies a request that the backend repeats after the api daemon died.
-    pub digest: u64,
+    pub request_hash: u64,
     /// Time of acceptance, in monotonic ms of the node.
     pub accepted_ms: u64,
     /// Time of the event according to the backend; 0: not given. Unit: ms since 1970.
@@ -26,7 +26,7 @@ pub struct Event<'a> {
     /// Internal channel id.
     pub channel_id: &'a str,
     /// Channel id as the backend sent it.
-    pub named: &'a str,
+    pub sender_channel_id: &'a str,
     /// Uid of the sender; empty: the sender of the message.
     pub from_uid: &'a str,
     /// Client message number of the message, never empty.
@@ -43,17 +43,17 @@ pub struct Event<'a> {
     pub payload: &'a str,
 }
 
-body!(
-    Event<'a>: number, digest, accepted_ms, occurred_at_ms, message_id, channel_type, channel_id, named, from_uid, client_msg_no, id, kind, key,
+impl_body!(
+    Event<'a>: event_number, request_hash, accepted_ms, occurred_at_ms, message_id, channel_type, channel_id, sender_channel_id, from_uid, client_msg_no, id, kind, key,
     visibility, ..payload
 );
 
 /// Reason why an event changed nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Refused {
+pub enum EventRefusal {
     /// The state with this key has already been closed.
-    Closed = 1,
+    KeyClosed = 1,
     /// The stream belongs to another channel.
     OtherChannel = 2,
     /// The stream would exceed its maximum size.
@@ -68,19 +68,20 @@ pub enum Refused {
     Failed = 7,
 }
 
-impl Refused {
-    const ALL: [Self; 7] = [Self::Closed, Self::OtherChannel, Self::TooLarge, Self::TooManyKeys, Self::Busy, Self::DiskFull, Self::Failed];
+impl EventRefusal {
+    const ALL: [Self; 7] =
+        [Self::KeyClosed, Self::OtherChannel, Self::TooLarge, Self::TooManyKeys, Self::Busy, Self::DiskFull, Self::Failed];
 }
 
 /// Result of an [`Event`], for the waiting HTTP request. It is not sent again after a restart of the api daemon, because the request has ended then.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EventDone<'a> {
     /// Run of the api that sent the event.
-    pub api: Incarnation,
-    /// [`Event::number`].
-    pub number: u64,
+    pub api_incarnation: Incarnation,
+    /// [`Event::event_number`].
+    pub event_number: u64,
     /// Reason of a refusal. `None`: the event was accepted, and the fields below have its result.
-    pub refused: Option<Refused>,
+    pub refusal: Option<EventRefusal>,
     /// `msg_event_seq` of the key; 0: only deltas so far.
     pub seq: u64,
     /// Status of the key; may be empty.
@@ -91,20 +92,20 @@ pub struct EventDone<'a> {
     pub from_uid: &'a str,
 }
 
-impl Body<'_> for Option<Refused> {
+impl Body<'_> for Option<EventRefusal> {
     fn encode(&self, out: &mut BytesMut) {
-        out.put_u8(self.map_or(0, |refused| refused as u8));
+        out.put_u8(self.map_or(0, |refusal| refusal as u8));
     }
 
     fn read(r: &mut Reader<'_>, field: &'static str) -> Result<Self, DecodeError> {
         match r.u8(field)? {
             0 => Ok(None),
-            n => Refused::ALL.into_iter().find(|refused| *refused as u8 == n).map(Some).ok_or(DecodeError::Range(field)),
+            n => EventRefusal::ALL.into_iter().find(|refusal| *refusal as u8 == n).map(Some).ok_or(DecodeError::OutOfRange(field)),
         }
     }
 }
 
-body!(EventDone<'a>: api, number, refused, seq, status, id, from_uid);
+impl_body!(EventDone<'a>: api_incarnation, event_number, refusal, seq, status, id, from_uid);
 
 /// An EVENT for the receivers that a push worker owns. It is not retried: a client that misses it gets the final state when it reads the message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -121,7 +122,7 @@ pub struct EventOut<'a> {
     pub receivers: Receivers<'a>,
 }
 
-body!(EventOut<'a>: occurred_at_ms, id, kind, data, ..receivers);
+impl_body!(EventOut<'a>: occurred_at_ms, id, kind, data, ..receivers);
 
 /// Notice that a stored message was edited. It is not retried, because clients also ask for edits when a chat is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -143,7 +144,7 @@ pub struct EditNotice<'a> {
     pub receivers: Receivers<'a>,
 }
 
-body!(EditNotice<'a>: updated_at_ms, message_id, message_seq, version, channel_type, channel_id, ..receivers);
+impl_body!(EditNotice<'a>: updated_at_ms, message_id, message_seq, version, channel_type, channel_id, ..receivers);
 
 /// Messages of a channel were deleted, or an edit has closed a stream, so the state of its streams must be read again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -154,7 +155,7 @@ pub struct MessagesDeleted<'a> {
     pub channel_id: &'a str,
 }
 
-body!(MessagesDeleted<'a>: channel_type, channel_id);
+impl_body!(MessagesDeleted<'a>: channel_type, channel_id);
 
 #[cfg(test)]
 mod tests {
@@ -162,16 +163,16 @@ mod tests {
     use crate::item::Encoder;
 
     #[test]
-    fn events_survive_the_way() {
+    fn event_items_round_trip() {
         let event = Event {
-            number: 1,
-            digest: 2,
+            event_number: 1,
+            request_hash: 2,
             accepted_ms: 3,
             occurred_at_ms: 4,
             message_id: 5,
             channel_type: ChannelType::GROUP,
             channel_id: "g",
-            named: "g",
+            sender_channel_id: "g",
             from_uid: "bot",
             client_msg_no: "no",
             id: "e",
@@ -182,16 +183,16 @@ mod tests {
         };
         let bytes = Encoder::default().encode(&event);
         assert_eq!(Event::decode(&bytes), Ok(event));
-        assert_eq!(Event::decode(&bytes[..bytes.len() - 4]), Err(DecodeError::Text("payload")));
-        for refused in Refused::ALL.map(Some).into_iter().chain([None]) {
-            let done = EventDone { api: 7, number: 1, refused, seq: 2, status: "open", id: "e", from_uid: "bot" };
+        assert_eq!(Event::decode(&bytes[..bytes.len() - 4]), Err(DecodeError::InvalidUtf8("payload")));
+        for refusal in EventRefusal::ALL.map(Some).into_iter().chain([None]) {
+            let done = EventDone { api_incarnation: 7, event_number: 1, refusal, seq: 2, status: "open", id: "e", from_uid: "bot" };
             assert_eq!(EventDone::decode(&Encoder::default().encode(&done)), Ok(done));
         }
         let (count, list) = Receivers::encode_list(["ann", "ben"]);
         let out = EventOut { occurred_at_ms: 4, id: "e", kind: "x", data: b"{}", receivers: Receivers::new(count, &list) };
         let bytes = Encoder::default().encode(&out);
         assert_eq!(EventOut::decode(&bytes), Ok(out));
-        let edited = EditNotice {
+        let notice = EditNotice {
             updated_at_ms: 1,
             message_id: 2,
             message_seq: 3,
@@ -200,6 +201,6 @@ mod tests {
             channel_id: "ben@ann",
             receivers: Receivers::new(count, &list),
         };
-        assert_eq!(EditNotice::decode(&Encoder::default().encode(&edited)), Ok(edited));
+        assert_eq!(EditNotice::decode(&Encoder::default().encode(&notice)), Ok(notice));
     }
 }

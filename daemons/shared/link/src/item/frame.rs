@@ -34,7 +34,7 @@ impl<'a> Body<'a> for FrameOut<'a> {
     }
 
     fn read(r: &mut Reader<'a>, _field: &'static str) -> Result<Self, DecodeError> {
-        let count = usize::try_from(r.u32("conns")?).map_err(|_| DecodeError::Range("conns"))?;
+        let count = usize::try_from(r.u32("conns")?).map_err(|_| DecodeError::OutOfRange("conns"))?;
         let conns = r.take(count.saturating_mul(CONN_BYTES), "conns")?;
         Ok(Self { conns: conns.as_chunks().0, frame: r.rest() })
     }
@@ -59,7 +59,7 @@ impl Receipt {
     }
 
     /// Decodes the body of an item. Bytes after the last whole receipt are ignored.
-    pub fn all(body: &[u8]) -> impl Iterator<Item = Self> {
+    pub fn decode_all(body: &[u8]) -> impl Iterator<Item = Self> {
         body.as_chunks::<8>().0.as_chunks::<3>().0.iter().map(|[conn, message_id, message_seq]| Self {
             conn: ConnId(u64::from_le_bytes(*conn)),
             message_id: MessageId::from_le_bytes(*message_id),
@@ -74,20 +74,20 @@ mod tests {
     use crate::item::Encoder;
 
     #[test]
-    fn a_frame_names_its_connections() {
+    fn frame_out_round_trips_its_conns() {
         let (one, two) = (ConnId(1), ConnId(u64::MAX));
         let body = Encoder::default().encode(&FrameOut { conns: &[one.0.to_le_bytes(), two.0.to_le_bytes()], frame: b"frame" });
         let decoded = FrameOut::decode(&body).expect("own bytes");
         assert_eq!((decoded.conns().collect::<Vec<_>>(), decoded.frame), (vec![one, two], &b"frame"[..]));
-        assert!((0..body.len() - b"frame".len()).all(|cut| FrameOut::decode(&body[..cut]).is_err()));
+        assert!((0..body.len() - b"frame".len()).all(|len| FrameOut::decode(&body[..len]).is_err()));
         assert!(FrameOut::decode(&[0xff; 100]).is_err());
     }
 
     #[test]
-    fn receipts_travel_together() {
+    fn several_receipts_round_trip_in_one_body() {
         let receipt = |n| Receipt { conn: ConnId(n), message_id: -7, message_seq: u64::MAX - n };
         let body = [receipt(1), receipt(2)].map(Receipt::to_bytes).concat().concat();
-        assert_eq!(Receipt::all(&body).collect::<Vec<_>>(), [receipt(1), receipt(2)]);
-        assert_eq!(Receipt::all(&body[..47]).count(), 1);
+        assert_eq!(Receipt::decode_all(&body).collect::<Vec<_>>(), [receipt(1), receipt(2)]);
+        assert_eq!(Receipt::decode_all(&body[..47]).count(), 1);
     }
 }

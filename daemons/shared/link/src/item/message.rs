@@ -1,22 +1,22 @@
-//! Items about messages: from clients to channels and receivers, and the answers.
+//! Items about messages: from clients to channels and receivers, and the responses.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use wk_proto::cluster::v1::Code;
 use wk_types::{ChannelType, ConnId, MessageId, MessageSeq, Reason};
 
 use super::{Body, Device};
-use crate::body;
-use crate::codec::{DecodeError, Reader, Tail, put_text};
+use crate::codec::{DecodeError, Reader, TailField, put_text};
+use crate::impl_body;
 use crate::record::Message;
 
-/// A SEND of a client with its fields decoded. Payload and msgKey are still as the client sent them. Settled when the answer has reached the gateway.
+/// A SEND of a client with its fields decoded. Payload and msgKey are still as the client sent them. Settled when the response has reached the gateway.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Send<'a> {
     /// Connection id.
     pub conn: ConnId,
     /// Message id assigned by the gateway.
     pub message_id: MessageId,
-    /// Time of acceptance, in monotonic ms of the node. The answer must be sent within `SEND_DEADLINE` after it.
+    /// Time of acceptance, in monotonic ms of the node. The response must be sent within `SEND_DEADLINE` after it.
     pub accepted_ms: u64,
     /// Header flags.
     pub flags: u8,
@@ -44,12 +44,12 @@ pub struct Send<'a> {
     pub payload: &'a [u8],
 }
 
-body!(
+impl_body!(
     Send<'a>: conn, message_id, accepted_ms, flags, setting, client_seq, expire, channel_type, uid, channel_id, client_msg_no, stream_no, topic, msg_key,
     ..payload
 );
 
-/// Answer to a [`Send`], or to a [`ChannelSend`] of the api. The gateway already has the other fields of the client's answer.
+/// Response to a [`Send`], or to a [`ChannelSend`] of the api. The gateway already has the other fields of the client's response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sendack {
     /// Message id that the gateway or api daemon assigned. It identifies the waiting request.
@@ -62,12 +62,12 @@ pub struct Sendack {
     pub reason: Reason,
 }
 
-body!(Sendack: message_id, stored_id, message_seq, reason);
+impl_body!(Sendack: message_id, stored_id, message_seq, reason);
 
 /// A [`Sendack`] for the api, which also says why the cluster did not store the message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ApiSendack {
-    /// The answer.
+    /// The response.
     pub ack: Sendack,
     /// Error of the cluster; `Unspecified`: there was none. UNTIL 0.4: `None` from a worker of an earlier release.
     pub code: Option<Code>,
@@ -94,7 +94,7 @@ impl<'a> Body<'a> for ApiSendack {
 pub struct LongSendack<'a> {
     /// Connection of the sender.
     pub conn: ConnId,
-    /// The answer.
+    /// The response.
     pub ack: Sendack,
     /// Message number of the SEND, for version 6.
     pub client_msg_no: &'a str,
@@ -129,7 +129,7 @@ impl<'a> Body<'a> for LongSendack<'a> {
 /// A message for a channel, decrypted and with the internal channel id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChannelSend<'a> {
-    /// Connection that gets the answer; `NONE` for the api.
+    /// Connection that gets the response; `NONE` for the api.
     pub conn: ConnId,
     /// Time of acceptance, in monotonic ms of the node.
     pub accepted_ms: u64,
@@ -140,14 +140,14 @@ pub struct ChannelSend<'a> {
     /// Internal channel id, with the command suffix for a command channel.
     pub channel_id: &'a str,
     /// Channel id as the sender wrote it, if it cannot be derived (agent channels); else empty.
-    pub named: &'a str,
+    pub sender_channel_id: &'a str,
     /// Receivers of the message; empty: the members of the channel. Only for messages that are not stored.
     pub receivers: Receivers<'a>,
     /// The message.
     pub message: Message<'a>,
 }
 
-body!(ChannelSend<'a>: conn, accepted_ms, system_device, channel_type, channel_id, named, receivers, message);
+impl_body!(ChannelSend<'a>: conn, accepted_ms, system_device, channel_type, channel_id, sender_channel_id, receivers, message);
 
 impl<'a> ChannelSend<'a> {
     /// Reads the body. Also returns the bytes of the message, as [`Message::encode`] wrote them, and the bytes after it: a [`Device`], or nothing.
@@ -172,7 +172,7 @@ pub struct DeviceSend<'a> {
     pub device: Device<'a>,
 }
 
-body!(DeviceSend<'a>: send, device);
+impl_body!(DeviceSend<'a>: send, device);
 
 /// The permissions or lists of a user's person channel (type 1) have changed, so the cached permissions of this user are invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -181,12 +181,12 @@ pub struct PersonRulesChanged<'a> {
     pub uid: &'a str,
 }
 
-body!(PersonRulesChanged<'a>: uid);
+impl_body!(PersonRulesChanged<'a>: uid);
 
 /// One message for the receivers that a push worker owns. Settled when the gateways have received all its RECVs, and its offline notices are queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Deliver<'a> {
-    /// Connection of the sender, which does not get the message. `NONE` for the API. For stream messages: [`Deliver::GROWS`] or [`Deliver::GROWN`].
+    /// Connection of the sender, which does not get the message. `NONE` for the API. For stream messages: [`Deliver::STREAM_STARTED`] or [`Deliver::STREAM_FINISHED`].
     pub sender_conn: ConnId,
     /// Sequence number; 0 when the message is not stored.
     pub message_seq: MessageSeq,
@@ -197,7 +197,7 @@ pub struct Deliver<'a> {
     /// Internal channel id.
     pub channel_id: &'a str,
     /// Channel id as the sender wrote it, if it cannot be derived; else empty.
-    pub named: &'a str,
+    pub sender_channel_id: &'a str,
     /// The message.
     pub message: Message<'a>,
     /// Receivers.
@@ -206,16 +206,16 @@ pub struct Deliver<'a> {
 
 impl Deliver<'_> {
     /// Value of `sender_conn` for a stream message whose text is still being written. Only clients that support EVENTs get it now.
-    pub const GROWS: ConnId = ConnId(u64::MAX);
+    pub const STREAM_STARTED: ConnId = ConnId(u64::MAX);
     /// Value of `sender_conn` for a stream message whose text is complete. Only clients that do not support EVENTs get it now, because the others
     /// already have it.
-    pub const GROWN: ConnId = ConnId(u64::MAX - 1);
+    pub const STREAM_FINISHED: ConnId = ConnId(u64::MAX - 1);
     /// Prefix of the client number of the unstored command that tells phones of a user's edit. Offline receivers are not reported for it, and
     /// connections that get `message_updated` do not get it.
-    pub const EDIT_COMMAND: &'static str = "wk.edit.";
+    pub const EDIT_COMMAND_PREFIX: &'static str = "wk.edit.";
 }
 
-/// List of uids inside a [`Deliver`] (encoded once for each tag, and copied into each item), a [`ChannelSend`] or a [`super::Offline`].
+/// List of uids inside a [`Deliver`] (encoded once for each tag, and copied into each item), a [`ChannelSend`] or a [`super::OfflineNotice`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Receivers<'a> {
     count: u32,
@@ -275,7 +275,7 @@ impl<'a> Body<'a> for Receivers<'a> {
     }
 }
 
-impl<'a> Tail<'a> for Receivers<'a> {
+impl<'a> TailField<'a> for Receivers<'a> {
     fn encode_tail(&self, out: &mut BytesMut) {
         self.count.encode(out);
         out.put_slice(self.bytes);
@@ -286,7 +286,7 @@ impl<'a> Tail<'a> for Receivers<'a> {
     }
 }
 
-body!(Deliver<'a>: sender_conn, message_seq, timestamp_s, channel_type, channel_id, named, message, ..receivers);
+impl_body!(Deliver<'a>: sender_conn, message_seq, timestamp_s, channel_type, channel_id, sender_channel_id, message, ..receivers);
 
 /// Bytes for one connection: a whole binary frame, or one JSON text. UNTIL 0.4: remove it with its kind. Push workers of an earlier release send it
 /// with an encrypted payload instead of a [`super::FrameOut`].
@@ -298,7 +298,7 @@ pub struct RecvOut<'a> {
     pub frame: &'a [u8],
 }
 
-body!(RecvOut<'a>: conn, ..frame);
+impl_body!(RecvOut<'a>: conn, ..frame);
 
 /// RECVACK of a client. UNTIL 0.4: remove it with its kind. Earlier releases use it instead of [`super::Receipt`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -315,7 +315,7 @@ pub struct Recvack<'a> {
     pub uid: &'a str,
 }
 
-body!(Recvack<'a>: conn, message_id, message_seq, flags, uid);
+impl_body!(Recvack<'a>: conn, message_id, message_seq, flags, uid);
 
 #[cfg(test)]
 mod tests {
@@ -323,7 +323,7 @@ mod tests {
     use crate::item::Encoder;
 
     #[test]
-    fn an_api_and_a_worker_of_different_releases_understand_each_other() {
+    fn api_sendack_is_compatible_with_plain_sendack() {
         let ack = Sendack { message_id: 1, stored_id: 2, message_seq: 3, reason: Reason::SYSTEM_ERROR };
         for code in [None, Some(Code::Unspecified), Some(Code::DiskFull)] {
             let bytes = Encoder::default().encode(&ApiSendack { ack, code });
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_a_message_are_those_that_were_encoded() {
+    fn decode_with_message_returns_the_encoded_message() {
         let message = Message {
             message_id: 8,
             flags: 2,
@@ -348,22 +348,22 @@ mod tests {
         };
         let (count, uids) = Receivers::encode_list(["ben", "cat"]);
         for receivers in [Receivers::NONE, Receivers::new(count, &uids)] {
-            let x = ChannelSend {
+            let send = ChannelSend {
                 conn: ConnId(3),
                 accepted_ms: 4,
                 system_device: false,
                 channel_type: ChannelType::AGENT,
                 channel_id: "ann@bot",
-                named: "bot",
+                sender_channel_id: "bot",
                 receivers,
                 message,
             };
-            let mut body = Encoder::default().encode(&x).to_vec();
+            let mut body = Encoder::default().encode(&send).to_vec();
             // A later version may append fields.
             body.extend_from_slice(b"more");
             let decoded = ChannelSend::decode_with_message(&body).expect("own bytes");
-            assert_eq!(decoded, (x, &*crate::record::encode_message(&message), &b"more"[..]));
-            let with_device = DeviceSend { send: x, device: Device { id: "phone", ..Device::default() } };
+            assert_eq!(decoded, (send, &*crate::record::encode_message(&message), &b"more"[..]));
+            let with_device = DeviceSend { send, device: Device { id: "phone", ..Device::default() } };
             assert_eq!(DeviceSend::decode(&Encoder::default().encode(&with_device)), Ok(with_device));
         }
     }

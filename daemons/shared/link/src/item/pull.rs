@@ -4,57 +4,60 @@ use bytes::{BufMut, BytesMut};
 use wk_types::{ChannelType, Incarnation};
 
 use super::Body;
-use crate::body;
 use crate::codec::{DecodeError, Reader};
+use crate::impl_body;
 
-/// Asks for the data of a channel. Settled when the worker has the [`Pulled`], see [`crate::verdicts`].
+/// Asks for the data of a channel. Settled when the worker has the [`PullResponse`], see [`crate::hook_responses`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Pull<'a> {
-    /// Number of the question. It increases with each question within one run of the worker.
-    pub number: u64,
+pub struct PullRequest<'a> {
+    /// Id of the request. It increases with each request within one run of the worker.
+    pub request_id: u64,
     /// Channel type.
     pub channel_type: ChannelType,
     /// Channel id, without the command suffix.
     pub channel_id: &'a str,
 }
 
-body!(Pull<'a>: number, channel_type, channel_id);
+impl_body!(PullRequest<'a>: request_id, channel_type, channel_id);
 
-/// Result of a [`Pull`].
+/// Result of a [`PullRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Found {
-    /// The backend did not answer, and there are no data from an earlier answer.
+pub enum PullOutcome {
+    /// The backend did not answer, and there are no data from an earlier response.
     Failed = 0,
     /// The data are stored.
-    Rows = 1,
+    Stored = 1,
     /// The backend has no such channel.
-    Nothing = 2,
+    NotFound = 2,
 }
 
-/// Answer to a [`Pull`].
+/// Response to a [`PullRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Pulled {
+pub struct PullResponse {
     /// Run of the worker that asked.
-    pub worker: Incarnation,
-    /// [`Pull::number`].
-    pub number: u64,
-    /// The answer.
-    pub found: Found,
+    pub worker_incarnation: Incarnation,
+    /// [`PullRequest::request_id`].
+    pub request_id: u64,
+    /// Outcome of the request.
+    pub outcome: PullOutcome,
 }
 
-impl Body<'_> for Found {
+impl Body<'_> for PullOutcome {
     fn encode(&self, out: &mut BytesMut) {
         out.put_u8(*self as u8);
     }
 
     fn read(r: &mut Reader<'_>, field: &'static str) -> Result<Self, DecodeError> {
-        let found = r.u8(field)?;
-        [Self::Failed, Self::Rows, Self::Nothing].into_iter().find(|known| *known as u8 == found).ok_or(DecodeError::Range(field))
+        let code = r.u8(field)?;
+        [Self::Failed, Self::Stored, Self::NotFound]
+            .into_iter()
+            .find(|outcome| *outcome as u8 == code)
+            .ok_or(DecodeError::OutOfRange(field))
     }
 }
 
-body!(Pulled: worker, number, found);
+impl_body!(PullResponse: worker_incarnation, request_id, outcome);
 
 #[cfg(test)]
 mod tests {
@@ -62,12 +65,12 @@ mod tests {
     use crate::item::Encoder;
 
     #[test]
-    fn rows_are_asked_for_and_found() {
-        let pull = Pull { number: 1, channel_type: ChannelType::GROUP, channel_id: "g" };
-        assert_eq!(Pull::decode(&Encoder::default().encode(&pull)), Ok(pull));
-        for found in [Found::Failed, Found::Rows, Found::Nothing] {
-            let pulled = Pulled { worker: 7, number: 1, found };
-            assert_eq!(Pulled::decode(&Encoder::default().encode(&pulled)), Ok(pulled));
+    fn pull_items_round_trip() {
+        let request = PullRequest { request_id: 1, channel_type: ChannelType::GROUP, channel_id: "g" };
+        assert_eq!(PullRequest::decode(&Encoder::default().encode(&request)), Ok(request));
+        for outcome in [PullOutcome::Failed, PullOutcome::Stored, PullOutcome::NotFound] {
+            let response = PullResponse { worker_incarnation: 7, request_id: 1, outcome };
+            assert_eq!(PullResponse::decode(&Encoder::default().encode(&response)), Ok(response));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! State of the receiving ends for a handover to another program.
+//! State of the receiving ends for a handover at a reexec.
 
 use wk_proto::link::v1 as pb;
 use wk_types::NodeId;
@@ -15,7 +15,7 @@ impl LinkServer {
 
     /// Adds the senders that were restored from the previous program, so that no item is received twice.
     #[must_use]
-    pub fn knowing(self, peers: Vec<Peer>) -> Self {
+    pub fn with_peers(self, peers: Vec<Peer>) -> Self {
         self.inner.peers.lock().extend(peers.into_iter().map(|peer| ((peer.inner.node, peer.inner.name), peer)));
         self
     }
@@ -25,7 +25,7 @@ impl Peer {
     fn pack(&self) -> pb::InboxState {
         let inner = &self.inner;
         pb::InboxState {
-            sender: inner.text.clone(),
+            sender: inner.display_name.clone(),
             incarnation: inner.incarnation,
             node: inner.node.0.into(),
             ..inner.inbox.lock().pack()

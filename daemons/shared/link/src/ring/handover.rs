@@ -1,11 +1,11 @@
-//! State of a ring for a handover to another program. The patterns list every field, so that adding a field causes a compile error here.
+//! State of a ring for a handover at a reexec. The patterns list every field, so that adding a field causes a compile error here.
 
 use std::collections::VecDeque;
 
 use wk_proto::link::v1 as pb;
 use wk_types::Bucket;
 
-use super::{Entry, Keep, Ring, Then, Window};
+use super::{Completion, Entry, Keep, Ring, Window};
 use crate::item::{Encoder, Kind, Receipt, Recvack};
 
 impl Ring {
@@ -15,12 +15,12 @@ impl Ring {
             entries,
             base,
             next,
-            sent_ever,
+            highest_sent: sent_ever,
             received,
             in_flight: _,
-            unasked_bytes: _,
-            suspect_to,
-            suspects_together,
+            bytes_since_request: _,
+            last_suspect: suspect_to,
+            suspect_group_size: suspects_together,
             bytes: _,
             unsettled: _,
             window: _,
@@ -41,16 +41,16 @@ impl Ring {
         let pb::RingState { first, items, next, sent_ever, received, suspect_to, suspects_together } = state;
         let entries = items.into_iter().map(Entry::unpack).collect::<Option<VecDeque<Entry>>>()?;
         let end = first.checked_add(entries.len() as u64)?;
-        let holds = first > 0 && first <= received.checked_add(1)? && received < next && next <= end && sent_ever < end;
-        holds.then(|| Self {
+        let is_valid = first > 0 && first <= received.checked_add(1)? && received < next && next <= end && sent_ever < end;
+        is_valid.then(|| Self {
             base: first,
             next,
-            sent_ever,
+            highest_sent: sent_ever,
             received,
             in_flight: VecDeque::new(),
-            unasked_bytes: 0,
-            suspect_to,
-            suspects_together: usize::try_from(suspects_together).unwrap_or(1).max(1),
+            bytes_since_request: 0,
+            last_suspect: suspect_to,
+            suspect_group_size: usize::try_from(suspects_together).unwrap_or(1).max(1),
             bytes: entries.iter().map(|entry| entry.body.len()).sum(),
             unsettled: entries.iter().map(|entry| u64::from(!entry.done && entry.keep == Keep::UntilSettled)).sum(),
             window,
@@ -62,22 +62,22 @@ impl Ring {
 /// UNTIL 0.4: packs each RECVACK as an item of its own.
 /// After a downgrade, the next program does not know [`Kind::Receipts`], and would refuse the whole state.
 fn split_receipts(mut items: Vec<pb::ItemState>) -> Vec<pb::ItemState> {
-    let (mut encoder, mut others) = (Encoder::default(), Vec::new());
+    let (mut encoder, mut extra_items) = (Encoder::default(), Vec::new());
     for item in items.iter_mut().filter(|item| item.kind == u32::from(Kind::Receipts as u8)) {
         let receipts = std::mem::take(&mut item.body);
-        let mut bodies = Receipt::all(&receipts)
+        let mut bodies = Receipt::decode_all(&receipts)
             .map(|Receipt { conn, message_id, message_seq }| encoder.encode(&Recvack { conn, message_id, message_seq, flags: 0, uid: "" }));
         // The first RECVACK keeps the position of the item. The others are appended.
         (item.kind, item.body) = (u32::from(Kind::Recvack as u8), bodies.next().unwrap_or_default());
-        others.extend(bodies.map(|body| pb::ItemState { body, ..item.clone() }));
+        extra_items.extend(bodies.map(|body| pb::ItemState { body, ..item.clone() }));
     }
-    items.append(&mut others);
+    items.append(&mut extra_items);
     items
 }
 
 impl Entry {
     fn pack(&self) -> pb::ItemState {
-        let Self { kind, bucket, keep, deaths, done, routed, seen, body, then } = self;
+        let Self { kind, bucket, keep, crash_count: deaths, done, routed, is_replay: seen, body, completion } = self;
         pb::ItemState {
             kind: u32::from(*kind as u8),
             bucket: bucket.index().into(),
@@ -91,7 +91,7 @@ impl Entry {
             routed: *routed,
             seen: *seen,
             body: body.clone(),
-            token: if let Then::Token(token) = then { *token } else { 0 },
+            token: if let Completion::Token(token) = completion { *token } else { 0 },
         }
     }
 
@@ -106,12 +106,12 @@ impl Entry {
                 2 => Keep::UntilSettled,
                 _ => return None,
             },
-            deaths: u8::try_from(deaths).unwrap_or(u8::MAX),
+            crash_count: u8::try_from(deaths).unwrap_or(u8::MAX),
             done,
             routed,
-            seen,
+            is_replay: seen,
             body,
-            then: if token == 0 { Then::Silence } else { Then::Token(token) },
+            completion: if token == 0 { Completion::Ignore } else { Completion::Token(token) },
         })
     }
 }

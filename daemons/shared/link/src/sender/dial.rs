@@ -9,40 +9,40 @@ use tokio::sync::mpsc;
 use wk_proto::link::v1 as pb;
 use wk_rpc::Socket;
 
-use crate::frames::{self, PREFACE};
+use crate::framing::{self, PREFACE};
 
 /// Maximum number of messages that wait for the socket. The window of the ring limits their items.
-const STREAM_QUEUE: usize = 4;
+const STREAM_QUEUE_LEN: usize = 4;
 /// A receiver that does not answer a Hello within this time is dialled again.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A stream whose Hello was answered.
-pub(super) struct Opened {
+pub(super) struct OpenStream {
     /// Queue of the outgoing messages.
-    pub(super) up: mpsc::Sender<pb::Up>,
-    pub(super) down: frames::Reader<pb::Down>,
+    pub(super) tx: mpsc::Sender<pb::Up>,
+    pub(super) reader: framing::MessageReader<pb::Down>,
     pub(super) welcome: pb::Welcome,
 }
 
 /// Connects to the socket and sends the Hello. A receiver that refuses the link disconnects, and logs its reason.
-pub(super) async fn open(socket: &Path, hello: pb::Hello) -> io::Result<Opened> {
-    tokio::time::timeout(WELCOME_TIMEOUT, greet(socket, hello)).await?
+pub(super) async fn open(socket: &Path, hello: pb::Hello) -> io::Result<OpenStream> {
+    tokio::time::timeout(WELCOME_TIMEOUT, handshake(socket, hello)).await?
 }
 
-async fn greet(socket: &Path, hello: pb::Hello) -> io::Result<Opened> {
+async fn handshake(socket: &Path, hello: pb::Hello) -> io::Result<OpenStream> {
     let (mut read, write) = Socket::connect(socket).await?.into_split();
-    let (up, outgoing) = mpsc::channel(STREAM_QUEUE);
-    up.try_send(pb::Up { message: Some(pb::up::Message::Hello(hello)) }).map_err(io::Error::other)?;
-    // The task ends with `up`, or when the receiver disconnects.
-    tokio::spawn(frames::write(outgoing, write, PREFACE.as_slice().into()));
+    let (tx, outgoing) = mpsc::channel(STREAM_QUEUE_LEN);
+    tx.try_send(pb::Up { message: Some(pb::up::Message::Hello(hello)) }).map_err(io::Error::other)?;
+    // The task ends with `tx`, or when the receiver disconnects.
+    tokio::spawn(framing::write_messages(outgoing, write, PREFACE.as_slice().into()));
     let mut preface = [0; PREFACE.len()];
     read.read_exact(&mut preface).await?;
     if preface != PREFACE {
         return Err(io::Error::other("the receiver is not a link server"));
     }
-    let mut down = frames::Reader::new(read);
-    match down.message().await?.and_then(|m: pb::Down| m.message) {
-        Some(pb::down::Message::Welcome(welcome)) => Ok(Opened { up, down, welcome }),
+    let mut reader = framing::MessageReader::new(read);
+    match reader.message().await?.and_then(|m: pb::Down| m.message) {
+        Some(pb::down::Message::Welcome(welcome)) => Ok(OpenStream { tx, reader, welcome }),
         _ => Err(io::Error::other("no welcome")),
     }
 }

@@ -1,33 +1,37 @@
-//! State of the sending ends for a handover to another program.
+//! State of the sending ends for a handover at a reexec.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use wk_proto::link::v1 as pb;
-use wk_types::Place;
+use wk_types::ProcessAddr;
 
-use super::stream::Met;
+use super::stream::LastReceiver;
 use super::{Link, LinkSet, Shared};
 use crate::ring::{Ring, Window};
 
 /// State of the links to one kind of daemon, from the previous program of this process.
 #[derive(Debug, Default)]
-pub struct Left {
-    links: Vec<(Place, Met, Ring)>,
+pub struct SenderHandover {
+    links: Vec<(ProcessAddr, LastReceiver, Ring)>,
 }
 
-impl Left {
+impl SenderHandover {
     /// Restores the state from the output of [`LinkSet::pack`]. `None`: it is invalid.
-    pub fn read(state: pb::Senders, window: Window) -> Option<Self> {
+    pub fn unpack(state: pb::Senders, window: Window) -> Option<Self> {
         let link = |state: pb::SenderState| {
-            let pb::SenderState { slot, met, greeted, ring } = state;
-            Some((Place::from_number(u16::try_from(slot).ok()?), Met { incarnation: met, greeted }, Ring::unpack(ring?, window)?))
+            let pb::SenderState { slot, met: incarnation, greeted: has_preamble, ring } = state;
+            Some((
+                ProcessAddr::from_raw(u16::try_from(slot).ok()?),
+                LastReceiver { incarnation, has_preamble },
+                Ring::unpack(ring?, window)?,
+            ))
         };
         Some(Self { links: state.slots.into_iter().map(link).collect::<Option<_>>()? })
     }
 
     /// Number of items that are not done.
-    pub fn owed(&self) -> usize {
+    pub fn pending_count(&self) -> usize {
         self.links.iter().map(|(_, _, ring)| ring.len()).sum()
     }
 }
@@ -37,24 +41,24 @@ impl LinkSet {
     /// Returns `None` during the short times when buckets move or items wait for an owner.
     pub fn pack(&self) -> Option<pb::Senders> {
         let routing = self.shared.routing.read();
-        let rests = routing.routes.waiting() == 0 && !self.shared.moving.load(Ordering::Relaxed);
-        rests.then(|| pb::Senders { slots: routing.links.values().map(|link| link.pack()).collect() })
+        let is_stable = routing.routes.waiting() == 0 && !self.shared.moving.load(Ordering::Relaxed);
+        is_stable.then(|| pb::Senders { slots: routing.links.values().map(|link| link.pack()).collect() })
     }
 }
 
 impl Link {
     fn pack(&self) -> pb::SenderState {
-        let Self { place, gone: _, known: _, ring, met, wake: _ } = self;
-        let Met { incarnation, greeted } = *met.lock();
-        pb::SenderState { slot: place.number().into(), met: incarnation, greeted, ring: Some(ring.lock().pack()) }
+        let Self { addr, gone: _, supported_kinds: _, ring, last_receiver, wake: _ } = self;
+        let LastReceiver { incarnation, has_preamble: greeted } = *last_receiver.lock();
+        pb::SenderState { slot: addr.to_raw().into(), met: incarnation, greeted, ring: Some(ring.lock().pack()) }
     }
 }
 
 impl Shared {
-    pub(super) fn take_over(self: &Arc<Self>, left: Left) {
+    pub(super) fn restore_links(self: &Arc<Self>, handover: SenderHandover) {
         let mut routing = self.routing.write();
-        for (place, met, ring) in left.links {
-            routing.links.insert(place, self.open(place, met, ring));
+        for (addr, last_receiver, ring) in handover.links {
+            routing.links.insert(addr, self.open_link(addr, last_receiver, ring));
         }
     }
 }

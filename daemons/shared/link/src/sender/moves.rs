@@ -9,62 +9,62 @@ use std::sync::atomic::Ordering;
 use wk_rpc::Table;
 
 use super::{Routing, Shared};
-use crate::ring::{Keep, Outgoing, Then};
+use crate::ring::{Completion, Keep, Outgoing};
 
 impl Shared {
     /// Applies the owners of the current table. Also connects to processes that do not own buckets yet, because they need their preamble first.
     pub(super) fn apply_table(self: &Arc<Self>) -> Arc<Table> {
         let table = self.table.get();
         let target = self.config.target;
-        for place in self.config.reach(&table) {
-            self.link(place);
+        for addr in self.config.reachable_addrs(&table) {
+            self.get_or_open_link(addr);
         }
         let mut routing = self.routing.write();
         self.moving.store(table.is_moving(target), Ordering::Relaxed);
-        self.among.store(table.among().0, Ordering::Relaxed);
+        self.cluster_node_id.store(table.cluster_node_id().0, Ordering::Relaxed);
         let Routing { routes, links } = &mut *routing;
         let mut lost = Vec::new();
         for link in links.values() {
-            let (gone, mut ring) = (self.is_gone(&table, link.place), link.ring.lock());
+            let (gone, mut ring) = (self.is_gone(&table, link.addr), link.ring.lock());
             link.gone.store(gone, Ordering::Relaxed);
             if gone {
-                lost.extend(link.lost(routes.inherit(&mut ring)));
+                lost.extend(link.with_addr(routes.reclaim_from(&mut ring)));
             }
         }
-        for (owner, (item, then, seen)) in routes.take(&table, target) {
+        for (owner, (item, completion, is_replay)) in routes.apply_table(&table, target) {
             if let Some(link) = links.get(&owner) {
-                link.push_routed(item, then, seen);
+                link.push_routed(item, completion, is_replay);
             }
         }
-        self.set_known(&routing);
+        self.update_common_kinds(&routing);
         drop(routing);
-        self.tell_lost(lost);
+        self.notify_lost(lost);
         table
     }
 
     /// True when no items of the moving buckets are in flight.
-    fn has_let_go(&self) -> bool {
+    fn can_ack_epoch(&self) -> bool {
         let routing = self.routing.read();
         let held = routing.routes.held();
-        held.is_empty() || !routing.links.values().any(|link| link.ring.lock().owes(held))
+        held.is_empty() || !routing.links.values().any(|link| link.ring.lock().has_pending_in(held))
     }
 
     /// Sends the next owners the items that they need before they own a bucket.
-    fn tell_next_owners(&self, table: &Table) {
+    fn send_move_preambles(&self, table: &Table) {
         let Some(preamble) = &self.hooks.preamble else { return };
         for next in table.next_owners(self.config.target) {
-            let items = preamble.moving(next);
+            let items = preamble.items_for_move(next);
             if let Some(link) = self.routing.read().links.get(&next) {
                 for (kind, bucket, body) in items {
-                    link.push(Outgoing { bucket, kind, body, keep: Keep::UntilReceived }, Then::Silence);
+                    link.push(Outgoing { bucket, kind, body, keep: Keep::UntilReceived }, Completion::Ignore);
                 }
             }
         }
     }
 
-    pub(super) fn tell_freed(&self) {
+    pub(super) fn notify_item_done(&self) {
         if self.moving.load(Ordering::Relaxed) {
-            self.freed.notify_one();
+            self.item_done.notify_one();
         }
     }
 }
@@ -72,24 +72,24 @@ impl Shared {
 /// Applies new tables and acknowledges their epochs. During a move, the acknowledgement waits until no items of the moving buckets are in flight.
 pub(super) async fn follow_table(shared: Arc<Shared>) {
     let mut watch = shared.table.clone();
-    let part = shared.table.part();
-    let mut told = 0;
+    let epoch_acker = shared.table.epoch_acker();
+    let mut preamble_epoch = 0;
     loop {
         // A later table starts the next round of this loop.
         let table = shared.apply_table();
-        if table.held(shared.config.target) && told < table.epoch {
-            told = table.epoch;
-            shared.tell_next_owners(&table);
+        if table.is_pool_held(shared.config.target) && preamble_epoch < table.epoch {
+            preamble_epoch = table.epoch;
+            shared.send_move_preambles(&table);
         }
-        let mut met = false;
+        let mut is_acked = false;
         loop {
-            if !met && shared.has_let_go() {
-                met = true;
-                part.ack_epoch(table.epoch);
+            if !is_acked && shared.can_ack_epoch() {
+                is_acked = true;
+                epoch_acker.ack_epoch(table.epoch);
             }
             tokio::select! {
                 _ = watch.changed() => break,
-                () = shared.freed.notified() => {}
+                () = shared.item_done.notified() => {}
                 () = shared.stop.cancelled() => return,
             }
         }

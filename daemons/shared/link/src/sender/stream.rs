@@ -11,46 +11,46 @@ use wk_proto::link::v1 as pb;
 use wk_rpc::Row;
 use wk_rpc::clock::monotonic_ms;
 use wk_types::Incarnation;
-use wk_types::limits::LINK_STALL;
+use wk_types::limits::LINK_STALL_TIMEOUT;
 
-use super::behind::Behind;
-use super::dial::{self, Opened};
-use super::{Link, Poisoned, Shared};
-use crate::heads::put_item;
+use super::dial::{self, OpenStream};
+use super::lag::LagDetector;
+use super::{Link, PoisonedItem, Shared};
 use crate::inbox::Report;
 use crate::item::Kinds;
-use crate::ring::{Batch, Meets, PoisonedItem, Position, Then};
+use crate::item_header::put_item;
+use crate::ring::{Batch, Completion, PoisonedEntry, Position, Restart};
 
 /// Interval of the checks for stalled links.
-pub(super) const TICK: Duration = Duration::from_millis(500);
-/// Pause before a failed connection attempt is repeated. A change of the table ends it early.
-const REDIAL_PAUSE: Duration = Duration::from_millis(20);
+pub(super) const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Delay before a failed connection attempt is repeated. A change of the table ends it early.
+const REDIAL_DELAY: Duration = Duration::from_millis(20);
 /// Maximum number of items in one batch of a preamble.
-const PREAMBLE_ITEMS: usize = 1024;
+const PREAMBLE_BATCH_ITEMS: usize = 1024;
 
 /// Minimum interval between a batch and the next one that has only RECVACKs, so that the receiver does not wake up for each.
 /// It is far shorter than the time after which a message without a RECVACK is sent again.
-const APART: Duration = Duration::from_millis(50);
+const RECVACK_DELAY: Duration = Duration::from_millis(50);
 
 /// Keeps the connection to one receiver while the set of links exists.
 pub(super) async fn run_link(shared: Arc<Shared>, link: Arc<Link>) {
     let (mut table, target) = (shared.table.clone(), shared.config.target);
-    let mut behind = Behind::default();
+    let mut lag_detector = LagDetector::default();
     loop {
         let row = tokio::select! {
-            row = table.wait_for(|t| t.row(target, link.place).filter(|row| row.dialable()).cloned()) => row,
+            row = table.wait_for(|t| t.row(target, link.addr).filter(|row| row.is_dialable()).cloned()) => row,
             () = shared.stop.cancelled() => return,
         };
-        let end = tokio::select! {
-            end = run_stream(&shared, &link, &row, &mut behind) => end,
+        let result = tokio::select! {
+            result = run_stream(&shared, &link, &row, &mut lag_detector) => result,
             () = shared.stop.cancelled() => return,
         };
-        if let Err(err) = end {
-            tracing::debug!(receiver = %shared.name(&link), place = %link.place, incarnation = row.incarnation, %err, "link stream ended");
+        if let Err(err) = result {
+            tracing::debug!(receiver = %shared.receiver_name(&link), place = %link.addr, incarnation = row.incarnation, %err, "link stream ended");
         }
         tokio::select! {
             _ = table.changed() => {}
-            () = tokio::time::sleep(REDIAL_PAUSE) => {}
+            () = tokio::time::sleep(REDIAL_DELAY) => {}
             () = shared.stop.cancelled() => return,
         }
     }
@@ -69,78 +69,78 @@ enum StreamError {
 
 /// Run of the receiver that was last connected.
 #[derive(Debug, Default, Clone, Copy)]
-pub(super) struct Met {
+pub(super) struct LastReceiver {
     pub(super) incarnation: Incarnation,
     /// True when this run has received the whole preamble.
-    pub(super) greeted: bool,
+    pub(super) has_preamble: bool,
 }
 
 /// Runs one stream, from the connection attempt to its end.
-async fn run_stream(shared: &Arc<Shared>, link: &Link, row: &Row, behind: &mut Behind) -> Result<(), StreamError> {
-    let name = shared.name(link);
+async fn run_stream(shared: &Arc<Shared>, link: &Link, row: &Row, lag_detector: &mut LagDetector) -> Result<(), StreamError> {
+    let name = shared.receiver_name(link);
     let hello = pb::Hello {
-        sender: shared.config.me.to_string(),
+        sender: shared.config.instance.to_string(),
         sender_incarnation: shared.config.incarnation,
         receiver: name.to_string(),
         receiver_incarnation: row.incarnation,
         first_position: link.ring.lock().first(),
         // UNTIL 0.4: remove both fields. Only a receiver of an earlier release reads them.
         asks: true,
-        kinds: Kinds::OURS.bits(),
-        node: if link.place.is_here() { 0 } else { shared.table.get().node_id.0.into() },
+        kinds: Kinds::SUPPORTED.bits(),
+        node: if link.addr.is_local() { 0 } else { shared.table.get().node_id.0.into() },
     };
-    let Opened { up, mut down, welcome } = dial::open(&row.link_socket, hello).await?;
-    let before = *link.met.lock();
-    let meets = match before.incarnation != row.incarnation {
-        false => Meets::Same,
-        true if welcome.blameless => Meets::Blameless,
-        true => Meets::AfterDeath(Some(welcome.died_handling).filter(|position| *position > 0)),
+    let OpenStream { tx, mut reader, welcome } = dial::open(&row.link_socket, hello).await?;
+    let previous = *link.last_receiver.lock();
+    let restart = match previous.incarnation != row.incarnation {
+        false => Restart::NotRestarted,
+        true if welcome.blameless => Restart::Blameless,
+        true => Restart::AfterCrash(Some(welcome.died_handling).filter(|position| *position > 0)),
     };
-    let known = Kinds::from_bits(welcome.kinds);
-    shared.heard_of(link, known);
-    let poisoned = link.ring.lock().on_stream(welcome.received, meets);
-    let greeted = before.greeted && meets == Meets::Same && !welcome.unheard;
-    *link.met.lock() = Met { incarnation: row.incarnation, greeted };
+    let supported = Kinds::from_bits(welcome.kinds);
+    shared.set_supported_kinds(link, supported);
+    let poisoned = link.ring.lock().on_stream(welcome.received, restart);
+    let has_preamble = previous.has_preamble && restart == Restart::NotRestarted && !welcome.unheard;
+    *link.last_receiver.lock() = LastReceiver { incarnation: row.incarnation, has_preamble };
     if let Some(item) = poisoned {
-        tell_poisoned(shared, link, item);
+        spawn_quarantine(shared, link, item);
     }
-    if !greeted {
-        send_preamble(shared, link, known, &up).await?;
+    if !has_preamble {
+        send_preamble(shared, link, supported, &tx).await?;
         // The pong confirms that the whole preamble has arrived. Without it, the next stream sends the preamble again.
-        send(&up, pb::up::Message::Ping(pb::Ping { nonce: row.incarnation })).await?;
+        send(&tx, pb::up::Message::Ping(pb::Ping { nonce: row.incarnation })).await?;
     }
-    let mut tick = tokio::time::interval(TICK);
+    let mut tick = tokio::time::interval(STALL_CHECK_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut progress = Progress::new(link);
-    let mut alone_until = tokio::time::Instant::now();
-    let mut complaint: Option<JoinHandle<()>> = None;
+    let mut stall_detector = StallDetector::new(link);
+    let mut delay_until = tokio::time::Instant::now();
+    let mut stall_report: Option<JoinHandle<()>> = None;
     let mut table = shared.table.clone();
     loop {
-        if !known.has_all(Kinds::OURS) {
-            leave_out(shared, link, known);
+        if !supported.contains_all(Kinds::SUPPORTED) {
+            drop_unsupported(shared, link, supported);
         }
-        let waits = link.ring.lock().has_time() && tokio::time::Instant::now() < alone_until;
-        let next = || if waits { None } else { link.ring.lock().next_batch() };
-        while let Some(batch) = next() {
-            send(&up, pb::up::Message::Batch(to_proto(batch, link))).await?;
-            alone_until = tokio::time::Instant::now() + APART;
+        let is_delayed = link.ring.lock().can_delay() && tokio::time::Instant::now() < delay_until;
+        let next_batch = || if is_delayed { None } else { link.ring.lock().next_batch() };
+        while let Some(batch) = next_batch() {
+            send(&tx, pb::up::Message::Batch(to_proto(batch, link))).await?;
+            delay_until = tokio::time::Instant::now() + RECVACK_DELAY;
         }
         tokio::select! {
             // Cancel safe: all futures keep their state elsewhere.
             () = link.wake.notified() => {}
-            () = tokio::time::sleep_until(alone_until), if waits => {}
-            now = table.changed() => if now.row(shared.config.target, link.place).is_none_or(|r| r.incarnation != row.incarnation) {
+            () = tokio::time::sleep_until(delay_until), if is_delayed => {}
+            new_table = table.changed() => if new_table.row(shared.config.target, link.addr).is_none_or(|r| r.incarnation != row.incarnation) {
                 return Err(StreamError::Replaced);
             },
-            message = down.message() => match message?.ok_or(StreamError::Closed)?.message {
+            message = reader.message() => match message?.ok_or(StreamError::Closed)?.message {
                 Some(pb::down::Message::Report(report)) => on_report(shared, link, report),
-                Some(pb::down::Message::Pong(_)) => link.met.lock().greeted = true,
+                Some(pb::down::Message::Pong(_)) => link.last_receiver.lock().has_preamble = true,
                 Some(pb::down::Message::Welcome(_)) | None => {}
             },
             _ = tick.tick() => {
-                let late = if link.place.is_here() { progress.stalled_for(link) } else { behind.tick(&link.ring.lock()) };
-                if let Some(time) = late.filter(|_| complaint.as_ref().is_none_or(JoinHandle::is_finished)) {
-                    complaint = Some(complain(shared, link, row.incarnation, time));
+                let stall = if link.addr.is_local() { stall_detector.stalled_for(link) } else { lag_detector.tick(&link.ring.lock()) };
+                if let Some(stalled_for) = stall.filter(|_| stall_report.as_ref().is_none_or(JoinHandle::is_finished)) {
+                    stall_report = Some(spawn_stall_report(shared, link, row.incarnation, stalled_for));
                 }
             }
         }
@@ -149,14 +149,14 @@ async fn run_stream(shared: &Arc<Shared>, link: &Link, row: &Row, behind: &mut B
 
 /// Reports a local process that makes no progress, or a slow network to another node. Stalls of remote processes are left to their own supervisor.
 /// The report is sent by a separate task, so that a daemon that does not answer cannot block the link.
-fn complain(shared: &Shared, link: &Link, incarnation: Incarnation, time: Duration) -> JoinHandle<()> {
+fn spawn_stall_report(shared: &Shared, link: &Link, incarnation: Incarnation, stalled_for: Duration) -> JoinHandle<()> {
     let table = shared.table.clone();
-    let name = shared.name(link);
-    let place = link.place;
+    let name = shared.receiver_name(link);
+    let addr = link.addr;
     shared.tasks.spawn(async move {
-        match place.is_here() {
-            true => table.report_stall(name, incarnation, time).await,
-            false => table.report_behind(place.node(), time).await,
+        match addr.is_local() {
+            true => table.report_stall(name, incarnation, stalled_for).await,
+            false => table.report_lag(addr.node(), stalled_for).await,
         }
     })
 }
@@ -173,65 +173,65 @@ fn on_report(shared: &Shared, link: &Link, report: pb::Report) {
     let mut done = Vec::new();
     let report = Report { received: report.received, settled, failed: report.failed };
     link.ring.lock().on_report(&report, &mut done);
-    shared.tell_done(done);
+    shared.notify_done(done);
 }
 
 /// COMPAT: removes items that a receiver of an earlier release does not support. The channel of a waiter is dropped.
-fn leave_out(shared: &Shared, link: &Link, known: Kinds) {
-    let left = link.ring.lock().leave_out(known);
-    shared.tell_lost(link.lost(left).filter(|(.., then)| !matches!(then, Then::Waiter(_))).collect());
+fn drop_unsupported(shared: &Shared, link: &Link, supported: Kinds) {
+    let removed = link.ring.lock().remove_unsupported(supported);
+    shared.notify_lost(link.with_addr(removed).filter(|(.., completion)| !matches!(completion, Completion::Waiter(_))).collect());
 }
 
 /// Stores an item that has crashed the receiver, then informs its owner. This runs as a separate task, so that a slow disk cannot block the link.
 /// If this process ends before that, the item's original sender does not learn of the refusal and sends it again.
-fn tell_poisoned(shared: &Arc<Shared>, link: &Link, item: PoisonedItem) {
-    tracing::error!(receiver = %shared.name(link), place = %link.place, kind = ?item.kind, "item refused: it crashes its receiver");
-    let token = if let Then::Token(token) = item.then { token } else { 0 };
-    let poisoned = Poisoned { slot: link.place.slot(), kind: item.kind, bucket: item.bucket, body: item.body, token };
+fn spawn_quarantine(shared: &Arc<Shared>, link: &Link, item: PoisonedEntry) {
+    tracing::error!(receiver = %shared.receiver_name(link), place = %link.addr, kind = ?item.kind, "item refused: it crashes its receiver");
+    let token = if let Completion::Token(token) = item.completion { token } else { 0 };
+    let poisoned_item = PoisonedItem { slot: link.addr.slot(), kind: item.kind, bucket: item.bucket, body: item.body, token };
     let hooks = shared.hooks.clone();
     shared.tasks.spawn(async move {
-        let poisoned = match &hooks.quarantine {
-            Some(quarantine) => quarantine.keep(poisoned).await,
-            None => poisoned,
+        let poisoned_item = match &hooks.quarantine {
+            Some(quarantine) => quarantine.store(poisoned_item).await,
+            None => poisoned_item,
         };
-        (hooks.on_poison)(poisoned);
+        (hooks.on_poison)(poisoned_item);
         // Dropping the channel tells a waiter that its item will never be done.
-        drop(item.then);
+        drop(item.completion);
     });
 }
 
-async fn send_preamble(shared: &Shared, link: &Link, known: Kinds, up: &mpsc::Sender<pb::Up>) -> Result<(), StreamError> {
+async fn send_preamble(shared: &Shared, link: &Link, supported: Kinds, tx: &mpsc::Sender<pb::Up>) -> Result<(), StreamError> {
     let Some(preamble) = &shared.hooks.preamble else { return Ok(()) };
-    let mut items = preamble.items(link.place);
-    items.retain(|(kind, ..)| known.has(*kind));
-    for chunk in items.chunks(PREAMBLE_ITEMS) {
+    let mut items = preamble.items(link.addr);
+    items.retain(|(kind, ..)| supported.contains(*kind));
+    for chunk in items.chunks(PREAMBLE_BATCH_ITEMS) {
         let mut items = bytes::BytesMut::new();
         for (kind, bucket, body) in chunk {
             put_item(&mut items, *kind as u8, 0, *bucket, body);
         }
         let count = u32::try_from(chunk.len()).unwrap_or(u32::MAX);
-        send(up, pb::up::Message::Batch(pb::Batch { first: 0, count, items: items.freeze(), ask: false, clock_ms: 0 })).await?;
+        send(tx, pb::up::Message::Batch(pb::Batch { first: 0, count, items: items.freeze(), ask: false, clock_ms: 0 })).await?;
     }
     Ok(())
 }
 
-async fn send(up: &mpsc::Sender<pb::Up>, message: pb::up::Message) -> Result<(), StreamError> {
-    up.send(pb::Up { message: Some(message) }).await.map_err(|_| StreamError::Closed)
+async fn send(tx: &mpsc::Sender<pb::Up>, message: pb::up::Message) -> Result<(), StreamError> {
+    tx.send(pb::Up { message: Some(message) }).await.map_err(|_| StreamError::Closed)
 }
 
-fn to_proto(Batch { first, count, items, ask }: Batch, link: &Link) -> pb::Batch {
-    let clock_ms = if link.place.is_here() { 0 } else { monotonic_ms() };
-    pb::Batch { first, count, items, ask, clock_ms }
+fn to_proto(Batch { first, count, items, wants_report }: Batch, link: &Link) -> pb::Batch {
+    let clock_ms = if link.addr.is_local() { 0 } else { monotonic_ms() };
+    pb::Batch { first, count, items, ask: wants_report, clock_ms }
 }
 
 /// Detects a link that makes no progress.
-struct Progress {
+struct StallDetector {
     first: Position,
     unsettled: u64,
     since: Instant,
 }
 
-impl Progress {
+impl StallDetector {
     fn new(link: &Link) -> Self {
         let ring = link.ring.lock();
         Self { first: ring.first(), unsettled: ring.unsettled(), since: Instant::now() }
@@ -240,12 +240,12 @@ impl Progress {
     /// Returns the time without progress while items wait, if it is too long.
     fn stalled_for(&mut self, link: &Link) -> Option<Duration> {
         let ring = link.ring.lock();
-        let now = (ring.first(), ring.unsettled());
-        if ring.is_empty() || now.0 != self.first || now.1 < self.unsettled {
-            *self = Self { first: now.0, unsettled: now.1, since: Instant::now() };
+        let current = (ring.first(), ring.unsettled());
+        if ring.is_empty() || current.0 != self.first || current.1 < self.unsettled {
+            *self = Self { first: current.0, unsettled: current.1, since: Instant::now() };
             return None;
         }
-        self.unsettled = now.1;
-        Some(self.since.elapsed()).filter(|t| *t >= LINK_STALL)
+        self.unsettled = current.1;
+        Some(self.since.elapsed()).filter(|t| *t >= LINK_STALL_TIMEOUT)
     }
 }

@@ -1,4 +1,4 @@
-//! Model of the cluster daemons. They choose the home node, tell the other nodes about it, and drop ("give up") the sessions of unreachable nodes.
+//! Model of the cluster daemons. They choose the serving node, tell the other nodes about it, and drop the sessions of unreachable nodes.
 
 use std::collections::BTreeMap;
 
@@ -8,237 +8,258 @@ use wk_types::{Daemon, Pool};
 
 use super::Protection;
 use super::process::{Pid, Process};
-use super::world::{Act, Broken, MS, Time, World};
+use super::simulator::{Action, MS, Simulator, Time, Violation};
 
 /// A node is lost when it was silent for this time.
-const SILENCE: Time = 2_000 * MS;
+const SILENCE_TIMEOUT: Time = 2_000 * MS;
 
 const WORKERS: [Daemon; 2] = [Daemon::Worker(Pool::User), Daemon::Worker(Pool::Channel)];
 
 /// State that the nodes have agreed on through raft.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Agreed {
+pub(super) struct ClusterState {
     /// Number of changes.
-    entries: u64,
-    home: u16,
-    /// Increases each time the home node changes.
-    turn: u64,
-    /// For each node, how often the cluster has given up its clients.
-    losses: BTreeMap<u16, u64>,
+    version: u64,
+    serving_node: u16,
+    /// Increases each time the serving node changes.
+    serving_term: u64,
+    /// For each node, how often the cluster has dropped its sessions.
+    session_losses: BTreeMap<u16, u64>,
 }
 
-impl Agreed {
-    fn losses(&self, node: u16) -> u64 {
-        self.losses.get(&node).copied().unwrap_or(0)
+impl ClusterState {
+    fn session_losses(&self, node: u16) -> u64 {
+        self.session_losses.get(&node).copied().unwrap_or(0)
     }
 
-    /// Returns the current turn if `node` is the home node.
-    fn turn_of(&self, node: u16) -> Option<u64> {
-        (self.home == node).then_some(self.turn)
+    /// Returns the current term if `node` is the serving node.
+    fn term_for(&self, node: u16) -> Option<u64> {
+        (self.serving_node == node).then_some(self.serving_term)
     }
 }
 
 /// Status report of a node.
 #[derive(Clone)]
-struct Said {
+struct StatusReport {
     table: pb::Table,
-    serves: Option<u64>,
-    losses: u64,
+    active_term: Option<u64>,
+    session_losses: u64,
 }
 
 #[derive(Default)]
 pub(super) struct Node {
     /// Increases with each start of the node.
-    pub(super) life: u64,
+    pub(super) incarnation: u64,
     pub(super) running: bool,
     pub(super) hangs_until: Time,
-    agreed: Agreed,
-    /// Turn in which the workers of this node have begun.
-    serves: Option<u64>,
-    /// Value of `Agreed::losses` for this node when its gateway started.
-    losses: u64,
-    said: BTreeMap<u16, Said>,
+    cluster_state: ClusterState,
+    /// Term in which the workers of this node have begun.
+    active_term: Option<u64>,
+    /// Value of `ClusterState::session_losses` for this node when its gateway started.
+    session_losses: u64,
+    peer_reports: BTreeMap<u16, StatusReport>,
     /// Number of log entries that this node has applied. It does not increase before `lags_until`.
-    pub(super) copy: usize,
+    pub(super) applied_entries: usize,
     pub(super) lags_until: Time,
-    /// Answers that wait until this number of entries is applied.
-    pub(super) answers: Vec<(usize, Act)>,
+    /// Responses that wait until this number of entries is applied.
+    pub(super) pending_responses: Vec<(usize, Action)>,
     pub(super) processes: BTreeMap<Daemon, Process>,
 }
 
 /// Model of the raft group that manages the nodes.
-pub(super) struct Control {
-    agreed: Agreed,
-    /// Nodes that are silent, and since when. `None`: the clients of the node have already been given up.
+pub(super) struct ControlGroup {
+    cluster_state: ClusterState,
+    /// Nodes that are silent, and since when. `None`: the sessions of the node have already been dropped.
     silent: BTreeMap<u16, Option<Time>>,
 }
 
-impl Default for Control {
+impl Default for ControlGroup {
     fn default() -> Self {
-        Self { agreed: Agreed { entries: 1, home: 1, turn: 1, losses: BTreeMap::new() }, silent: BTreeMap::new() }
-    }
-}
-
-impl Control {
-    /// Returns the home node.
-    pub(super) fn home(&self) -> u16 {
-        self.agreed.home
-    }
-}
-
-impl World {
-    /// Starts a node. Its processes start when it learns which node is the home node.
-    pub(super) fn boot(&mut self, id: u16) {
-        let life = self.nodes.get(&id).map_or(1, |node| node.life + 1);
-        self.nodes.insert(id, Node { life, running: true, ..Node::default() });
-        if life == 1 {
-            self.learn(id, self.control.agreed.clone());
+        Self {
+            cluster_state: ClusterState { version: 1, serving_node: 1, serving_term: 1, session_losses: BTreeMap::new() },
+            silent: BTreeMap::new(),
         }
-        self.say_state(id);
-        self.at(id, 1, move |w| w.client_turn(id));
+    }
+}
+
+impl ControlGroup {
+    /// Returns the serving node.
+    pub(super) fn serving_node(&self) -> u16 {
+        self.cluster_state.serving_node
+    }
+}
+
+impl Simulator {
+    /// Starts a node. Its processes start when it learns which node is the serving node.
+    pub(super) fn boot(&mut self, id: u16) {
+        let incarnation = self.nodes.get(&id).map_or(1, |node| node.incarnation + 1);
+        self.nodes.insert(id, Node { incarnation, running: true, ..Node::default() });
+        if incarnation == 1 {
+            self.apply_cluster_state(id, self.control.cluster_state.clone());
+        }
+        self.run_status_loop(id);
+        self.schedule(id, 1, move |sim| sim.run_clients(id));
     }
 
     /// Kills a node without a warning, and restarts it later.
-    pub(super) fn kill(&mut self, id: u16, back: Time) {
+    pub(super) fn kill(&mut self, id: u16, downtime: Time) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         node.running = false;
-        self.others(id).into_iter().for_each(|other| self.disconnect(id, other));
-        self.at(0, back, move |w| w.boot(id));
+        self.other_nodes(id).into_iter().for_each(|other| self.disconnect(id, other));
+        self.schedule(0, downtime, move |sim| sim.boot(id));
     }
 
     /// Sends the status report of a node every 250 ms.
-    fn say_state(&mut self, id: u16) {
-        self.tell_state(id);
-        self.at(id, 250 * MS, move |w| w.say_state(id));
+    fn run_status_loop(&mut self, id: u16) {
+        self.broadcast_status(id);
+        self.schedule(id, 250 * MS, move |sim| sim.run_status_loop(id));
     }
 
-    fn tell_state(&mut self, id: u16) {
+    fn broadcast_status(&mut self, id: u16) {
         let Some(node) = self.nodes.get(&id) else { return };
-        let said = Said { table: node.table(id), serves: node.serves, losses: node.losses };
-        let agreed = node.agreed.clone();
-        let copy = node.copy;
-        for other in self.others(id) {
-            let (said, agreed) = (said.clone(), agreed.clone());
-            let hear = move |w: &mut Self| {
-                if let Some(node) = w.nodes.get_mut(&other) {
-                    node.said.insert(id, said);
+        let report = StatusReport { table: node.table(id), active_term: node.active_term, session_losses: node.session_losses };
+        let cluster_state = node.cluster_state.clone();
+        let applied_entries = node.applied_entries;
+        for other in self.other_nodes(id) {
+            let (report, cluster_state) = (report.clone(), cluster_state.clone());
+            let receive = move |sim: &mut Self| {
+                if let Some(node) = sim.nodes.get_mut(&other) {
+                    node.peer_reports.insert(id, report);
                 }
-                w.learn(other, agreed);
-                w.publish(other);
-                w.has_copy(other, copy);
+                sim.apply_cluster_state(other, cluster_state);
+                sim.publish(other);
+                sim.replicate_to(other, applied_entries);
             };
-            self.send(id, other, Box::new(hear));
+            self.send(id, other, Box::new(receive));
         }
     }
 
-    /// One step of the raft group: gives up the clients of lost nodes, and replaces the home node if it is lost.
+    /// One step of the raft group: drops the sessions of lost nodes, and replaces the serving node if it is lost.
     pub(super) fn tick(&mut self) {
-        let home = self.control.home();
-        let works = |id: &u16| self.nodes.get(id).is_some_and(|node| node.running && node.hangs_until <= self.now);
-        let is_heard = |id: &u16| works(id) && if *id == home { self.has_majority(home) } else { !works(&home) || !self.is_cut(*id, home) };
-        let (heard, silent): (Vec<u16>, Vec<u16>) = self.nodes.keys().copied().partition(is_heard);
-        self.control.silent.retain(|id, _| !heard.contains(id));
-        let next = heard.iter().copied().find(|id| self.has_majority(*id));
+        let serving_node = self.control.serving_node();
+        let is_up = |id: &u16| self.nodes.get(id).is_some_and(|node| node.running && node.hangs_until <= self.now);
+        let is_reachable = |id: &u16| {
+            is_up(id)
+                && if *id == serving_node {
+                    self.has_majority(serving_node)
+                } else {
+                    !is_up(&serving_node) || !self.is_cut(*id, serving_node)
+                }
+        };
+        let (reachable, silent): (Vec<u16>, Vec<u16>) = self.nodes.keys().copied().partition(is_reachable);
+        self.control.silent.retain(|id, _| !reachable.contains(id));
+        let next = reachable.iter().copied().find(|id| self.has_majority(*id));
         for id in silent {
             let since = self.control.silent.entry(id).or_insert(Some(self.now));
-            if since.is_none_or(|since| since + SILENCE > self.now) || (id == home && next.is_none()) {
+            if since.is_none_or(|since| since + SILENCE_TIMEOUT > self.now) || (id == serving_node && next.is_none()) {
                 continue;
             }
             *since = None;
-            self.give_up(id);
-            if let Some(next) = next.filter(|_| id == home) {
-                self.serve(next);
+            self.drop_sessions(id);
+            if let Some(next) = next.filter(|_| id == serving_node) {
+                self.fail_over_to(next);
             }
         }
-        self.at(0, 20 * MS, |w| w.tick());
+        self.schedule(0, 20 * MS, |sim| sim.tick());
     }
 
-    fn give_up(&mut self, id: u16) {
-        *self.control.agreed.losses.entry(id).or_default() += 1;
-        self.changed(format!("the others continue without the clients of node {id}"));
+    fn drop_sessions(&mut self, id: u16) {
+        *self.control.cluster_state.session_losses.entry(id).or_default() += 1;
+        self.commit_change(format!("the others continue without the clients of node {id}"));
     }
 
-    /// Makes `next` the home node.
-    pub(super) fn serve(&mut self, next: u16) {
-        (self.control.agreed.home, self.control.agreed.turn) = (next, self.control.agreed.turn + 1);
-        self.changed(format!("node {next} serves"));
-        self.rush();
+    /// Makes `next` the serving node.
+    pub(super) fn fail_over_to(&mut self, next: u16) {
+        (self.control.cluster_state.serving_node, self.control.cluster_state.serving_term) =
+            (next, self.control.cluster_state.serving_term + 1);
+        self.commit_change(format!("node {next} serves"));
+        self.client_burst();
     }
 
-    fn changed(&mut self, what: String) {
-        self.note(what);
-        self.control.agreed.entries += 1;
-        let (home, agreed) = (self.control.home(), self.control.agreed.clone());
-        for id in self.others(home) {
-            let agreed = agreed.clone();
-            self.send(home, id, Box::new(move |w| w.learn(id, agreed)));
+    fn commit_change(&mut self, description: String) {
+        self.log_event(description);
+        self.control.cluster_state.version += 1;
+        let (serving_node, cluster_state) = (self.control.serving_node(), self.control.cluster_state.clone());
+        for id in self.other_nodes(serving_node) {
+            let cluster_state = cluster_state.clone();
+            self.send(serving_node, id, Box::new(move |sim| sim.apply_cluster_state(id, cluster_state)));
         }
-        self.at(home, 100, move |w| w.learn(home, agreed));
+        self.schedule(serving_node, 100, move |sim| sim.apply_cluster_state(serving_node, cluster_state));
     }
 
-    /// Applies the agreed state at a node. Its workers run only if it is the home node, and its gateway restarts if its clients were given up.
-    fn learn(&mut self, id: u16, agreed: Agreed) {
-        let keeps_clients = self.without == Some(Protection::GivenUp);
-        let life = self.number();
-        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.agreed.entries < agreed.entries) else { return };
-        let begin = |node: &mut Node, daemon| drop(node.processes.insert(daemon, Process::new(Pid { node: id, daemon, life })));
-        if !node.processes.contains_key(&Daemon::Gateway) || (node.losses != agreed.losses(id) && !keeps_clients) {
-            begin(node, Daemon::Gateway);
+    /// Applies the agreed state at a node. Its workers run only if it is the serving node, and its gateway restarts if its sessions were dropped.
+    fn apply_cluster_state(&mut self, id: u16, cluster_state: ClusterState) {
+        let skip_restart = self.disabled == Some(Protection::GatewayRestart);
+        let incarnation = self.next_id();
+        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.cluster_state.version < cluster_state.version) else { return };
+        let start_process =
+            |node: &mut Node, daemon| drop(node.processes.insert(daemon, Process::new(Pid { node: id, daemon, incarnation })));
+        if !node.processes.contains_key(&Daemon::Gateway) || (node.session_losses != cluster_state.session_losses(id) && !skip_restart) {
+            start_process(node, Daemon::Gateway);
         }
-        node.losses = agreed.losses(id);
-        if node.serves != agreed.turn_of(id) {
-            node.serves = agreed.turn_of(id);
+        node.session_losses = cluster_state.session_losses(id);
+        if node.active_term != cluster_state.term_for(id) {
+            node.active_term = cluster_state.term_for(id);
             WORKERS.iter().for_each(|daemon| drop(node.processes.remove(daemon)));
-            if node.serves.is_some() {
-                WORKERS.into_iter().for_each(|daemon| begin(node, daemon));
+            if node.active_term.is_some() {
+                WORKERS.into_iter().for_each(|daemon| start_process(node, daemon));
             }
         }
-        node.agreed = agreed;
+        node.cluster_state = cluster_state;
         self.publish(id);
-        self.tell_state(id);
+        self.broadcast_status(id);
     }
 
-    /// Publishes a table to the processes of a node. On the home node it lists every node whose clients were not given up.
-    /// On other nodes it lists the home node.
+    /// Publishes a table to the processes of a node. On the serving node it lists every node whose sessions were not dropped.
+    /// On other nodes it lists the serving node.
     fn publish(&mut self, id: u16) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
-        let Agreed { home, turn, .. } = node.agreed;
-        let counts = |other: u16, said: &Said| match home == id {
-            true => said.losses == node.agreed.losses(other),
-            false => other == home && said.serves == Some(turn),
+        let ClusterState { serving_node, serving_term, .. } = node.cluster_state;
+        let is_listed = |other: u16, report: &StatusReport| match serving_node == id {
+            true => report.session_losses == node.cluster_state.session_losses(other),
+            false => other == serving_node && report.active_term == Some(serving_term),
         };
-        let homes = WORKERS.map(|daemon| cluster::Homes { daemon: daemon.to_string(), nodes: vec![home.into()] });
+        let pools = WORKERS.map(|daemon| cluster::Homes { daemon: daemon.to_string(), nodes: vec![serving_node.into()] });
         let table = cluster::ClusterTable {
-            epoch: turn + 1,
-            pools: homes.into(),
-            nodes: node.said.iter().filter(|(other, said)| counts(**other, said)).map(|(_, said)| said.table.clone()).collect(),
+            epoch: serving_term + 1,
+            pools: pools.into(),
+            nodes: node
+                .peer_reports
+                .iter()
+                .filter(|(other, report)| is_listed(**other, report))
+                .map(|(_, report)| report.table.clone())
+                .collect(),
             met: u64::MAX,
         };
-        let own = node.table(id);
-        let pids: Vec<Pid> =
-            node.processes.values_mut().filter_map(|process| process.publish(own.clone(), table.clone()).then_some(process.pid)).collect();
+        let local_table = node.table(id);
+        let pids: Vec<Pid> = node
+            .processes
+            .values_mut()
+            .filter_map(|process| process.publish(local_table.clone(), table.clone()).then_some(process.pid))
+            .collect();
         for pid in pids {
-            let takes = self.local();
-            self.at(id, takes, move |w| w.take_table(pid));
+            let delay = self.local_delay();
+            self.schedule(id, delay, move |sim| sim.apply_table(pid));
         }
     }
 
     /// True when a node can reach more than half of all nodes, including itself.
     pub(super) fn has_majority(&self, id: u16) -> bool {
-        let works = |id: &u16| self.nodes.get(id).is_some_and(|node| node.running && node.hangs_until <= self.now);
-        works(&id) && self.others(id).iter().filter(|other| works(other) && !self.is_cut(id, **other)).count() + 1 > self.nodes.len() / 2
+        let is_up = |id: &u16| self.nodes.get(id).is_some_and(|node| node.running && node.hangs_until <= self.now);
+        is_up(&id)
+            && self.other_nodes(id).iter().filter(|other| is_up(other) && !self.is_cut(id, **other)).count() + 1 > self.nodes.len() / 2
     }
 
-    pub(super) fn others(&self, id: u16) -> Vec<u16> {
+    pub(super) fn other_nodes(&self, id: u16) -> Vec<u16> {
         self.nodes.keys().copied().filter(|other| *other != id).collect()
     }
 
     /// Checks that all nodes agree, and that no client waits.
-    pub(super) fn check_end(&self) -> Result<(), Broken> {
-        let entries = self.control.agreed.entries;
-        let late: Vec<u16> = self.nodes.iter().filter(|(_, node)| node.agreed.entries < entries).map(|(id, _)| *id).collect();
-        let waiting: usize = self.nodes.values().flat_map(|node| node.processes.values()).map(Process::waiting).sum();
-        if late.is_empty() && waiting == 0 { Ok(()) } else { Err(Broken::Stuck(format!("late: {late:?}, {waiting} items wait"))) }
+    pub(super) fn check_converged(&self) -> Result<(), Violation> {
+        let version = self.control.cluster_state.version;
+        let lagging: Vec<u16> = self.nodes.iter().filter(|(_, node)| node.cluster_state.version < version).map(|(id, _)| *id).collect();
+        let waiting: usize = self.nodes.values().flat_map(|node| node.processes.values()).map(Process::waiting_count).sum();
+        if lagging.is_empty() && waiting == 0 { Ok(()) } else { Err(Violation::Stuck(format!("late: {lagging:?}, {waiting} items wait"))) }
     }
 }
 
@@ -248,7 +269,7 @@ impl Node {
         let row = |process: &Process| pb::Instance {
             name: format!("{}@0", process.pid.daemon),
             generation: 1,
-            incarnation: process.pid.life,
+            incarnation: process.pid.incarnation,
             state: pb::State::Ready.into(),
             link_socket: "link".to_owned(),
             ..pb::Instance::default()

@@ -6,29 +6,29 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use wk_proto::cluster::v1 as cluster;
 use wk_proto::node::v1 as pb;
 use wk_rpc::{Row, Table};
-use wk_types::{Bucket, ConnId, Daemon, Incarnation, NodeId, Place, Pool};
+use wk_types::{Bucket, ConnId, Daemon, Incarnation, NodeId, Pool, ProcessAddr};
 
-use super::log::Write;
-use super::work::Role;
-use super::world::{MS, World};
-use crate::heads::put_item;
-use crate::inbox::{Inbox, Owes, Report};
+use super::log::LogWrite;
+use super::roles::Role;
+use super::simulator::{MS, Simulator};
+use crate::inbox::{Inbox, Report, ReportUrgency};
 use crate::item::Kind;
-use crate::receiver::counts;
-use crate::ring::{Batch, Keep, Meets, Outgoing, Position, Ring, Then};
-use crate::routes::{Routes, Waiting};
+use crate::item_header::put_item;
+use crate::receiver::is_current_sender;
+use crate::ring::{Batch, Completion, Keep, Outgoing, Position, Restart, Ring};
+use crate::routes::{Routes, WaitingItem};
 
-/// Identifies one run of a process. `life` is its incarnation.
+/// Identifies one run of a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Pid {
     pub(super) node: u16,
     pub(super) daemon: Daemon,
-    pub(super) life: Incarnation,
+    pub(super) incarnation: Incarnation,
 }
 
 /// Body of every item.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Say {
+pub(super) struct ItemBody {
     pub(super) conn: ConnId,
     /// Message id.
     pub(super) id: u64,
@@ -37,7 +37,7 @@ pub(super) struct Say {
     pub(super) uid: u64,
 }
 
-impl Say {
+impl ItemBody {
     fn encode(self) -> Bytes {
         let mut out = BytesMut::new();
         [self.conn.0, self.id, self.key, self.uid].into_iter().for_each(|field| out.put_u64_le(field));
@@ -49,29 +49,29 @@ impl Say {
         Self { conn: ConnId(field()), id: field(), key: field(), uid: field() }
     }
 
-    pub(super) fn user(self) -> Bucket {
-        Bucket::of(&format!("u{}", self.uid))
+    pub(super) fn user_bucket(self) -> Bucket {
+        Bucket::for_key(&format!("u{}", self.uid))
     }
 
     /// Returns the channel to which this user sends.
-    pub(super) fn channel(self) -> Bucket {
-        channel(self.uid)
+    pub(super) fn channel_bucket(self) -> Bucket {
+        channel_bucket_for(self.uid)
     }
 }
 
 /// Number of channels.
 pub(super) const CHANNELS: u64 = 10;
 
-pub(super) fn channel(number: u64) -> Bucket {
-    Bucket::of(&format!("c{}", number % CHANNELS))
+pub(super) fn channel_bucket_for(index: u64) -> Bucket {
+    Bucket::for_key(&format!("c{}", index % CHANNELS))
 }
 
 /// A sender, as its receivers see it.
-pub(super) type Peer = (Place, Daemon, Incarnation);
+pub(super) type Peer = (ProcessAddr, Daemon, Incarnation);
 
 /// Effect that a process requests from the simulated world, outside the links.
-pub(super) enum Ask {
-    Write(u64, Bucket, Write),
+pub(super) enum Effect {
+    Write(u64, Bucket, LogWrite),
     /// The message is stored, and its client knows it.
     Acked(u64),
     /// The message has reached its receivers.
@@ -79,109 +79,116 @@ pub(super) enum Ask {
     /// A message of a client is refused.
     Refused(ConnId, &'static str),
     /// Send the next message of this bucket to its receivers.
-    Distribute(Bucket),
+    FanOut(Bucket),
 }
 
 /// Links to one kind of daemon.
 struct Links {
-    routes: Routes<Waiting>,
-    ends: BTreeMap<Place, End>,
+    routes: Routes<WaitingItem>,
+    senders: BTreeMap<ProcessAddr, SenderEnd>,
 }
 
 #[derive(Default)]
-struct End {
+struct SenderEnd {
     ring: Ring,
     /// Run of the receiver that was last connected.
-    met: Incarnation,
+    receiver_incarnation: Incarnation,
     /// Current stream; 0: none.
     stream: u64,
 }
 
-struct Input {
+struct ReceiverEnd {
     from: Pid,
     inbox: Inbox,
     stream: u64,
     /// True when the preamble has arrived.
-    greeted: bool,
+    has_preamble: bool,
 }
 
 /// Links and table of a process, for its role.
 pub(super) struct Io {
     pub(super) table: Table,
     links: BTreeMap<Daemon, Links>,
-    inputs: BTreeMap<Peer, Input>,
+    receivers: BTreeMap<Peer, ReceiverEnd>,
     /// Unsettled items by token.
-    open: BTreeMap<u64, (Peer, Position)>,
+    unsettled: BTreeMap<u64, (Peer, Position)>,
     last_token: u64,
-    pub(super) asks: Vec<Ask>,
+    pub(super) effects: Vec<Effect>,
 }
 
 pub(super) struct Process {
     pub(super) pid: Pid,
     /// Newest table, which the process may not have read yet.
-    latest: Table,
+    latest_table: Table,
     pub(super) io: Io,
     pub(super) role: Role,
-    dials: bool,
+    redial_scheduled: bool,
 }
 
 impl Io {
     /// Sends an item to the owner of a bucket. Returns its location, unless it waits for an owner.
-    pub(super) fn tell_owner(&mut self, target: Daemon, bucket: Bucket, kind: Kind, say: Say, token: u64) -> Option<(Place, Position)> {
-        let item = Outgoing { bucket, kind, body: say.encode(), keep: Keep::UntilSettled };
-        let then = if token == 0 { Then::Silence } else { Then::Token(token) };
+    pub(super) fn send_to_owner(
+        &mut self,
+        target: Daemon,
+        bucket: Bucket,
+        kind: Kind,
+        body: ItemBody,
+        token: u64,
+    ) -> Option<(ProcessAddr, Position)> {
+        let item = Outgoing { bucket, kind, body: body.encode(), keep: Keep::UntilSettled };
+        let completion = if token == 0 { Completion::Ignore } else { Completion::Token(token) };
         let links = self.links.get_mut(&target)?;
-        match links.routes.open_owner(bucket) {
-            Some(owner) => Some((owner, links.ends.get_mut(&owner)?.ring.push_routed(item, then, false))),
+        match links.routes.active_owner(bucket) {
+            Some(owner) => Some((owner, links.senders.get_mut(&owner)?.ring.push_routed(item, completion, false))),
             None => {
-                links.routes.wait(bucket, (item, then, false));
+                links.routes.push_waiting(bucket, (item, completion, false));
                 None
             }
         }
     }
 
     /// Sends an item to the gateway of a connection. Returns the token if the gateway is already gone, so that the caller settles it at once.
-    pub(super) fn tell_gateway(&mut self, kind: Kind, say: Say, token: u64) -> Option<u64> {
-        let place = say.conn.place(self.table.among());
-        let item = Outgoing { bucket: Bucket::default(), kind, body: say.encode(), keep: Keep::UntilReceived };
-        if !self.table.expects(Daemon::Gateway, place) {
+    pub(super) fn send_to_gateway(&mut self, kind: Kind, body: ItemBody, token: u64) -> Option<u64> {
+        let addr = body.conn.gateway_addr(self.table.cluster_node_id());
+        let item = Outgoing { bucket: Bucket::default(), kind, body: body.encode(), keep: Keep::UntilReceived };
+        if !self.table.is_expected(Daemon::Gateway, addr) {
             return Some(token);
         }
-        self.links.get_mut(&Daemon::Gateway)?.ends.entry(place).or_default().ring.push(item, Then::Token(token));
+        self.links.get_mut(&Daemon::Gateway)?.senders.entry(addr).or_default().ring.push(item, Completion::Token(token));
         None
     }
 
-    pub(super) fn routes(&self, target: Daemon) -> &Routes<Waiting> {
+    pub(super) fn routes(&self, target: Daemon) -> &Routes<WaitingItem> {
         &self.links[&target].routes
     }
 
-    /// Settles an item at its sender, because its answer has arrived over another link.
-    pub(super) fn settle_at(&mut self, target: Daemon, (place, position): (Place, Position)) {
-        if let Some(end) = self.links.get_mut(&target).and_then(|links| links.ends.get_mut(&place)) {
-            end.ring.settle(position);
+    /// Settles an item at its sender, because its response has arrived over another link.
+    pub(super) fn settle_at_sender(&mut self, target: Daemon, (addr, position): (ProcessAddr, Position)) {
+        if let Some(sender) = self.links.get_mut(&target).and_then(|links| links.senders.get_mut(&addr)) {
+            sender.ring.settle(position);
         }
     }
 
     pub(super) fn settle(&mut self, token: u64) {
-        if let Some((peer, position)) = self.open.remove(&token)
-            && let Some(input) = self.inputs.get_mut(&peer)
+        if let Some((peer, position)) = self.unsettled.remove(&token)
+            && let Some(receiver) = self.receivers.get_mut(&peer)
         {
-            input.inbox.settle(position);
+            receiver.inbox.settle(position);
         }
     }
 
-    fn take_table(&mut self) -> Vec<u64> {
+    fn apply_table(&mut self) -> Vec<u64> {
         let (table, mut lost) = (&self.table, Vec::new());
         for (target, links) in &mut self.links {
-            for place in table.places(*target) {
-                links.ends.entry(place).or_default();
+            for addr in table.addrs(*target) {
+                links.senders.entry(addr).or_default();
             }
-            for (_, end) in links.ends.iter_mut().filter(|(place, _)| !table.relies_on(*target, **place)) {
-                lost.extend(links.routes.inherit(&mut end.ring).into_iter().filter_map(|(_, then)| token(&then)));
+            for (_, sender) in links.senders.iter_mut().filter(|(addr, _)| !table.is_expected_active(*target, **addr)) {
+                lost.extend(links.routes.reclaim_from(&mut sender.ring).into_iter().filter_map(|(_, completion)| token(&completion)));
             }
-            for (owner, (item, then, seen)) in links.routes.take(table, *target) {
-                if let Some(end) = links.ends.get_mut(&owner) {
-                    end.ring.push_routed(item, then, seen);
+            for (owner, (item, completion, is_replay)) in links.routes.apply_table(table, *target) {
+                if let Some(sender) = links.senders.get_mut(&owner) {
+                    sender.ring.push_routed(item, completion, is_replay);
                 }
             }
         }
@@ -189,8 +196,8 @@ impl Io {
     }
 }
 
-fn token(then: &Then) -> Option<u64> {
-    if let Then::Token(token) = then { Some(*token) } else { None }
+fn token(completion: &Completion) -> Option<u64> {
+    if let Completion::Token(token) = completion { Some(*token) } else { None }
 }
 
 impl Process {
@@ -200,70 +207,71 @@ impl Process {
             Daemon::Worker(Pool::User) => &[Daemon::Worker(Pool::Channel), Daemon::Gateway],
             _ => &[Daemon::Gateway],
         };
-        let links = |target: &Daemon| (*target, Links { routes: Routes::default(), ends: BTreeMap::new() });
+        let links = |target: &Daemon| (*target, Links { routes: Routes::default(), senders: BTreeMap::new() });
         let io = Io {
             table: Table::default(),
             links: targets.iter().map(links).collect(),
-            inputs: BTreeMap::new(),
-            open: BTreeMap::new(),
+            receivers: BTreeMap::new(),
+            unsettled: BTreeMap::new(),
             last_token: 0,
-            asks: Vec::new(),
+            effects: Vec::new(),
         };
-        Self { pid, latest: Table::default(), io, role: Role::new(pid), dials: false }
+        Self { pid, latest_table: Table::default(), io, role: Role::new(pid), redial_scheduled: false }
     }
 
     /// Returns true when the table has changed.
-    pub(super) fn publish(&mut self, own: pb::Table, cluster: cluster::ClusterTable) -> bool {
-        let table = Table::merged(own, cluster, &self.latest);
-        let changes = table != self.latest;
-        self.latest = table;
-        changes
+    pub(super) fn publish(&mut self, local_table: pb::Table, cluster: cluster::ClusterTable) -> bool {
+        let table = Table::merged(local_table, cluster, &self.latest_table);
+        let changed = table != self.latest_table;
+        self.latest_table = table;
+        changed
     }
 
     /// Returns the gateways to which messages must be delivered.
     pub(super) fn gateways(&self) -> BTreeMap<u16, Incarnation> {
-        let node = |place: Place| if place.is_here() { self.pid.node } else { place.node().0 };
-        self.latest.everywhere(Daemon::Gateway).map(|(place, row)| (node(place), row.incarnation)).collect()
+        let node = |addr: ProcessAddr| if addr.is_local() { self.pid.node } else { addr.node().0 };
+        self.latest_table.rows_on_all_nodes(Daemon::Gateway).map(|(addr, row)| (node(addr), row.incarnation)).collect()
     }
 
-    /// Number of items that wait for an owner, and of clients that wait for an answer.
-    pub(super) fn waiting(&self) -> usize {
-        self.io.links.values().map(|links| links.routes.waiting()).sum::<usize>() + self.role.unanswered()
+    /// Number of items that wait for an owner, and of clients that wait for a response.
+    pub(super) fn waiting_count(&self) -> usize {
+        self.io.links.values().map(|links| links.routes.waiting()).sum::<usize>() + self.role.pending_requests()
     }
 
     /// Preamble for a user worker: all connections.
-    fn greeting(&self) -> Option<Bytes> {
+    fn preamble(&self) -> Option<Bytes> {
         let Role::Gateway(gateway) = &self.role else { return None };
         let mut out = BytesMut::new();
-        let mut put = |kind: Kind, say: Say| put_item(&mut out, kind as u8, 0, say.user(), &say.encode());
-        put(Kind::SnapshotBegin, Say::default());
-        gateway.sessions().for_each(|say| put(Kind::SessionUp, say));
-        put(Kind::SnapshotEnd, Say::default());
+        let mut put = |kind: Kind, body: ItemBody| put_item(&mut out, kind as u8, 0, body.user_bucket(), &body.encode());
+        put(Kind::SnapshotBegin, ItemBody::default());
+        gateway.sessions().for_each(|body| put(Kind::SessionUp, body));
+        put(Kind::SnapshotEnd, ItemBody::default());
         Some(out.freeze())
     }
 
-    fn done(&mut self, tokens: impl IntoIterator<Item = u64>) {
+    fn settle_all(&mut self, tokens: impl IntoIterator<Item = u64>) {
         tokens.into_iter().for_each(|token| self.io.settle(token));
     }
 }
 
-impl World {
+impl Simulator {
     /// A process reads its newest table.
-    pub(super) fn take_table(&mut self, pid: Pid) {
+    pub(super) fn apply_table(&mut self, pid: Pid) {
         let Some(process) = self.process(pid) else { return };
-        process.io.table = process.latest.clone();
-        let lost = process.io.take_table();
-        process.done(lost);
+        process.io.table = process.latest_table.clone();
+        let lost = process.io.apply_table();
+        process.settle_all(lost);
         let mut gone = Vec::new();
         if pid.daemon != Daemon::Gateway {
             // Remove senders that are not in the table, as the `LinkServer` of a worker does.
-            let Io { table, inputs, .. } = &mut process.io;
-            let left = inputs.extract_if(.., |(place, daemon, life), _| !counts(table, *place, *daemon, *life));
-            gone.extend(left.map(|(_, input)| (input.from, input.stream)));
+            let Io { table, receivers, .. } = &mut process.io;
+            let removed =
+                receivers.extract_if(.., |(addr, daemon, incarnation), _| !is_current_sender(table, *addr, *daemon, *incarnation));
+            gone.extend(removed.map(|(_, receiver)| (receiver.from, receiver.stream)));
         }
-        process.role.take_table(&mut process.io);
+        process.role.apply_table(&mut process.io);
         for (from, stream) in gone {
-            self.carry(pid, from, Box::new(move |w| w.lose_stream(from, pid.daemon, stream)));
+            self.send_to_process(pid, from, Box::new(move |sim| sim.on_stream_closed(from, pid.daemon, stream)));
         }
         self.dial(pid);
         self.flush(pid);
@@ -274,85 +282,97 @@ impl World {
         let Some(process) = self.process(pid) else { return };
         let mut missing = Vec::new();
         for (target, links) in &process.io.links {
-            for (place, end) in &links.ends {
-                let row = process.io.table.row(*target, *place).filter(|row: &&Row| row.dialable());
-                if let Some(row) = row.filter(|row| end.stream == 0 || end.met != row.incarnation) {
-                    let node = if place.is_here() { pid.node } else { place.node().0 };
-                    missing.push((*place, Pid { node, daemon: *target, life: row.incarnation }));
+            for (addr, sender) in &links.senders {
+                let row = process.io.table.row(*target, *addr).filter(|row: &&Row| row.is_dialable());
+                if let Some(row) = row.filter(|row| sender.stream == 0 || sender.receiver_incarnation != row.incarnation) {
+                    let node = if addr.is_local() { pid.node } else { addr.node().0 };
+                    missing.push((*addr, Pid { node, daemon: *target, incarnation: row.incarnation }));
                 }
             }
         }
-        let failed = missing.into_iter().filter(|(place, to)| !self.connect(pid, *place, *to)).count();
+        let failed = missing.into_iter().filter(|(addr, to)| !self.connect(pid, *addr, *to)).count();
         let Some(process) = self.process(pid) else { return };
-        if failed > 0 && !std::mem::replace(&mut process.dials, true) {
-            self.at(pid.node, 20 * MS, move |w| {
-                if let Some(process) = w.process(pid) {
-                    process.dials = false;
-                    w.dial(pid);
-                    w.flush(pid);
+        if failed > 0 && !std::mem::replace(&mut process.redial_scheduled, true) {
+            self.schedule(pid.node, 20 * MS, move |sim| {
+                if let Some(process) = sim.process(pid) {
+                    process.redial_scheduled = false;
+                    sim.dial(pid);
+                    sim.flush(pid);
                 }
             });
         }
     }
 
     /// Connects both ends.
-    fn connect(&mut self, pid: Pid, place: Place, to: Pid) -> bool {
+    fn connect(&mut self, pid: Pid, addr: ProcessAddr, to: Pid) -> bool {
         if self.is_cut(pid.node, to.node) || self.process(to).is_none() {
             return false;
         }
-        let me: Peer = (seen(pid.node, to.node), pid.daemon, pid.life);
+        let self_peer: Peer = (addr_seen_by(pid.node, to.node), pid.daemon, pid.incarnation);
         // Refuse senders that are not in the table, as the `LinkServer` of a worker does.
-        if to.daemon != Daemon::Gateway && self.process(to).is_none_or(|to| !counts(&to.io.table, me.0, me.1, me.2)) {
+        if to.daemon != Daemon::Gateway
+            && self.process(to).is_none_or(|to| !is_current_sender(&to.io.table, self_peer.0, self_peer.1, self_peer.2))
+        {
             return false;
         }
-        let stream = self.number();
+        let stream = self.next_id();
         let Some(process) = self.process(pid) else { return false };
-        let Some(end) = process.io.links.get_mut(&to.daemon).and_then(|links| links.ends.get_mut(&place)) else { return false };
-        let (meets, first) = (if end.met == to.life { Meets::Same } else { Meets::Blameless }, end.ring.first());
-        (end.met, end.stream) = (to.life, stream);
+        let Some(sender) = process.io.links.get_mut(&to.daemon).and_then(|links| links.senders.get_mut(&addr)) else { return false };
+        let (restart, first) =
+            (if sender.receiver_incarnation == to.incarnation { Restart::NotRestarted } else { Restart::Blameless }, sender.ring.first());
+        (sender.receiver_incarnation, sender.stream) = (to.incarnation, stream);
         let Some(receiver) = self.process(to) else { return false };
-        let fresh = !receiver.io.inputs.contains_key(&me);
-        receiver.io.inputs.retain(|peer, _| *peer == me || (peer.0, peer.1) != (me.0, me.1));
-        let input = receiver.io.inputs.entry(me).or_insert_with(|| Input { from: pid, inbox: Inbox::default(), stream, greeted: false });
-        input.stream = stream;
-        input.inbox.on_hello(first);
-        let (received, greeted) = (input.inbox.received(), input.greeted);
-        if fresh {
-            receiver.role.met(me);
+        let is_first_stream = !receiver.io.receivers.contains_key(&self_peer);
+        receiver.io.receivers.retain(|peer, _| *peer == self_peer || (peer.0, peer.1) != (self_peer.0, self_peer.1));
+        let receiver_end = receiver.io.receivers.entry(self_peer).or_insert_with(|| ReceiverEnd {
+            from: pid,
+            inbox: Inbox::default(),
+            stream,
+            has_preamble: false,
+        });
+        receiver_end.stream = stream;
+        receiver_end.inbox.on_hello(first);
+        let (received, has_preamble) = (receiver_end.inbox.received(), receiver_end.has_preamble);
+        if is_first_stream {
+            receiver.role.on_new_sender(self_peer);
         }
         let Some(process) = self.process(pid) else { return false };
-        if let Some(end) = process.io.links.get_mut(&to.daemon).and_then(|links| links.ends.get_mut(&place)) {
-            end.ring.on_stream(received, meets);
+        if let Some(sender) = process.io.links.get_mut(&to.daemon).and_then(|links| links.senders.get_mut(&addr)) {
+            sender.ring.on_stream(received, restart);
         }
-        if !greeted && let Some(items) = process.greeting() {
-            self.carry(pid, to, Box::new(move |w| w.take_batch(to, me, stream, Batch { first: 0, count: 0, items, ask: false })));
+        if !has_preamble && let Some(items) = process.preamble() {
+            self.send_to_process(
+                pid,
+                to,
+                Box::new(move |sim| sim.on_batch(to, self_peer, stream, Batch { first: 0, count: 0, items, wants_report: false })),
+            );
         }
         true
     }
 
     /// Ends the streams between two nodes.
-    pub(super) fn lose_streams(&mut self, node: u16, gone: u16) {
-        let Some(node_of) = self.nodes.get_mut(&node).filter(|node| node.running) else { return };
-        let place_is_gone = |place: &Place| place.node() == NodeId(gone);
+    pub(super) fn close_streams(&mut self, node: u16, peer_node: u16) {
+        let Some(node_state) = self.nodes.get_mut(&node).filter(|node| node.running) else { return };
+        let is_on_peer_node = |addr: &ProcessAddr| addr.node() == NodeId(peer_node);
         let mut pids = Vec::new();
-        for process in node_of.processes.values_mut() {
-            let ends = process.io.links.values_mut().flat_map(|links| links.ends.iter_mut());
-            ends.filter(|(place, _)| place_is_gone(place)).for_each(|(_, end)| end.stream = 0);
+        for process in node_state.processes.values_mut() {
+            let senders = process.io.links.values_mut().flat_map(|links| links.senders.iter_mut());
+            senders.filter(|(addr, _)| is_on_peer_node(addr)).for_each(|(_, sender)| sender.stream = 0);
             pids.push(process.pid);
         }
         for pid in pids {
-            self.at(node, 10 * MS, move |w| {
-                w.dial(pid);
-                w.flush(pid);
+            self.schedule(node, 10 * MS, move |sim| {
+                sim.dial(pid);
+                sim.flush(pid);
             });
         }
     }
 
     /// Handles a stream that the receiver closed because the sender is not in its table.
-    fn lose_stream(&mut self, pid: Pid, target: Daemon, stream: u64) {
+    fn on_stream_closed(&mut self, pid: Pid, target: Daemon, stream: u64) {
         let Some(process) = self.process(pid) else { return };
-        let ends = process.io.links.get_mut(&target).into_iter().flat_map(|links| links.ends.values_mut());
-        ends.filter(|end| end.stream == stream).for_each(|end| end.stream = 0);
+        let senders = process.io.links.get_mut(&target).into_iter().flat_map(|links| links.senders.values_mut());
+        senders.filter(|sender| sender.stream == stream).for_each(|sender| sender.stream = 0);
         self.dial(pid);
         self.flush(pid);
     }
@@ -362,73 +382,74 @@ impl World {
         let Some(process) = self.process(pid) else { return };
         let (mut batches, mut reports) = (Vec::new(), Vec::new());
         for (target, links) in &mut process.io.links {
-            for (place, end) in links.ends.iter_mut().filter(|(_, end)| end.stream > 0) {
-                let node = if place.is_here() { pid.node } else { place.node().0 };
-                while let Some(batch) = end.ring.next_batch() {
-                    batches.push((Pid { node, daemon: *target, life: end.met }, end.stream, batch));
+            for (addr, sender) in links.senders.iter_mut().filter(|(_, sender)| sender.stream > 0) {
+                let node = if addr.is_local() { pid.node } else { addr.node().0 };
+                while let Some(batch) = sender.ring.next_batch() {
+                    batches.push((Pid { node, daemon: *target, incarnation: sender.receiver_incarnation }, sender.stream, batch));
                 }
             }
         }
-        for input in process.io.inputs.values_mut().filter(|input| input.inbox.owes() != Owes::Nothing) {
-            reports.extend(input.inbox.take_report().map(|report| (input.from, input.stream, report)));
+        for receiver in process.io.receivers.values_mut().filter(|receiver| receiver.inbox.report_urgency() != ReportUrgency::Idle) {
+            reports.extend(receiver.inbox.take_report().map(|report| (receiver.from, receiver.stream, report)));
         }
-        let asks = std::mem::take(&mut process.io.asks);
+        let effects = std::mem::take(&mut process.io.effects);
         for (to, stream, batch) in batches {
-            let me: Peer = (seen(pid.node, to.node), pid.daemon, pid.life);
-            self.carry(pid, to, Box::new(move |w| w.take_batch(to, me, stream, batch)));
+            let from: Peer = (addr_seen_by(pid.node, to.node), pid.daemon, pid.incarnation);
+            self.send_to_process(pid, to, Box::new(move |sim| sim.on_batch(to, from, stream, batch)));
         }
         for (to, stream, report) in reports {
-            let me = seen(pid.node, to.node);
-            self.carry(pid, to, Box::new(move |w| w.take_report(to, pid.daemon, me, stream, &report)));
+            let from = addr_seen_by(pid.node, to.node);
+            self.send_to_process(pid, to, Box::new(move |sim| sim.on_report(to, pid.daemon, from, stream, &report)));
         }
-        asks.into_iter().for_each(|ask| self.ask(pid, ask));
+        effects.into_iter().for_each(|effect| self.apply_effect(pid, effect));
     }
 
-    fn take_batch(&mut self, pid: Pid, from: Peer, stream: u64, batch: Batch) {
+    fn on_batch(&mut self, pid: Pid, from: Peer, stream: u64, batch: Batch) {
         let Some(process) = self.process(pid) else { return };
-        let Some(input) = process.io.inputs.get_mut(&from).filter(|input| input.stream == stream) else { return };
-        input.greeted |= batch.first == 0;
-        let items = input.inbox.on_batch(batch.first, &batch.items, batch.ask).expect("own bytes");
-        let mut heard = Vec::new();
+        let Some(receiver) = process.io.receivers.get_mut(&from).filter(|receiver| receiver.stream == stream) else { return };
+        receiver.has_preamble |= batch.first == 0;
+        let items = receiver.inbox.on_batch(batch.first, &batch.items, batch.wants_report).expect("own bytes");
+        let mut received = Vec::new();
         for item in items {
             let io = &mut process.io;
             io.last_token += 1;
-            let (token, say) = (io.last_token, Say::decode(item.body));
+            let (token, body) = (io.last_token, ItemBody::decode(item.body));
             if item.position > 0 {
-                io.open.insert(token, (from, item.position));
+                io.unsettled.insert(token, (from, item.position));
             }
             if pid.daemon == Daemon::Gateway {
                 io.settle(token);
-                heard.push((item.kind, say));
+                received.push((item.kind, body));
             } else {
-                process.role.take(io, from, token, item.kind, say);
+                process.role.on_item(io, from, token, item.kind, body);
             }
         }
-        if !heard.is_empty() {
+        if !received.is_empty() {
             // The reactor of the process reads the items a moment later.
-            let look = move |w: &mut Self| {
-                let without = w.without;
-                let Some(process) = w.process(pid) else { return };
-                heard.into_iter().for_each(|(kind, say)| process.role.hear(&mut process.io, from.0, kind, say, without));
-                w.flush(pid);
+            let process_items = move |sim: &mut Self| {
+                let disabled = sim.disabled;
+                let Some(process) = sim.process(pid) else { return };
+                received.into_iter().for_each(|(kind, body)| process.role.on_gateway_item(&mut process.io, from.0, kind, body, disabled));
+                sim.flush(pid);
             };
-            self.read(pid, pid, Box::new(look));
+            self.deliver_local(pid, pid, Box::new(process_items));
         }
         self.flush(pid);
     }
 
-    fn take_report(&mut self, pid: Pid, target: Daemon, place: Place, stream: u64, report: &Report) {
+    fn on_report(&mut self, pid: Pid, target: Daemon, addr: ProcessAddr, stream: u64, report: &Report) {
         let Some(process) = self.process(pid) else { return };
-        let end = process.io.links.get_mut(&target).and_then(|links| links.ends.get_mut(&place)).filter(|end| end.stream == stream);
-        let Some(end) = end else { return };
+        let sender =
+            process.io.links.get_mut(&target).and_then(|links| links.senders.get_mut(&addr)).filter(|sender| sender.stream == stream);
+        let Some(sender) = sender else { return };
         let mut done = Vec::new();
-        end.ring.on_report(report, &mut done);
-        process.done(done.iter().filter_map(token));
+        sender.ring.on_report(report, &mut done);
+        process.settle_all(done.iter().filter_map(token));
         self.flush(pid);
     }
 }
 
-/// Returns a place of one node, as another node sees it.
-fn seen(node: u16, by: u16) -> Place {
-    if node == by { Place::here(0) } else { Place::new(NodeId(node), 0) }
+/// Returns an address of one node, as another node sees it.
+fn addr_seen_by(node: u16, viewer: u16) -> ProcessAddr {
+    if node == viewer { ProcessAddr::local(0) } else { ProcessAddr::new(NodeId(node), 0) }
 }

@@ -1,232 +1,234 @@
 //! Tests links to processes on other nodes.
 
-use wk_link::ring::{Batch, Ring, Then};
+use wk_link::ring::{Batch, Completion, Ring};
 use wk_proto::cluster::v1::{ClusterTable, Homes};
 use wk_proto::link::v1 as link;
 use wk_rpc::clock::monotonic_ms;
 use wk_types::NodeId;
 
-use super::wire::Wire;
+use super::raw_link::RawLink;
 use super::*;
 
-/// Creates the table of node `me` in a cluster. The receivers work on node `home`; 0: on every node.
+/// Creates the table of node `local_node` in a cluster. The receivers work on node `serving_node`; 0: on every node.
 /// `rows` lists the receivers on the nodes that are up.
-fn table(me: u32, epoch: u64, home: u32, rows: &[(u32, &Life)]) -> Table {
+fn table(local_node: u32, epoch: u64, serving_node: u32, rows: &[(u32, &FakeReceiver)]) -> Table {
     let pool = pb::PoolSlots { daemon: RECEIVER.to_string(), slots: vec![0], ..pb::PoolSlots::default() };
     let node = |id: u32| {
-        let instances = rows.iter().filter(|(node, _)| *node == id).map(|(_, life)| life.row.clone()).collect();
+        let instances = rows.iter().filter(|(node, _)| *node == id).map(|(_, receiver)| receiver.row.clone()).collect();
         pb::Table { epoch: 1, node_id: id, instances, pools: vec![pool.clone()], ..pb::Table::default() }
     };
-    let homes = Homes { daemon: RECEIVER.to_string(), nodes: vec![home] };
-    let pools = if home == 0 { Vec::new() } else { vec![homes] };
-    let others = rows.iter().filter(|(id, _)| *id != me).map(|(id, _)| node(*id)).collect();
-    Table::merged(node(me), ClusterTable { epoch, pools, nodes: others, met: u64::MAX }, &Table::default())
+    let pool_nodes = Homes { daemon: RECEIVER.to_string(), nodes: vec![serving_node] };
+    let pools = if serving_node == 0 { Vec::new() } else { vec![pool_nodes] };
+    let others = rows.iter().filter(|(id, _)| *id != local_node).map(|(id, _)| node(*id)).collect();
+    Table::merged(node(local_node), ClusterTable { epoch, pools, nodes: others, met: u64::MAX }, &Table::default())
 }
 
 /// Creates the table of node 1, with this run of the gateway on node 2.
-fn up(epoch: u64, incarnation: u64) -> Arc<Table> {
+fn table_with_remote_gateway(epoch: u64, incarnation: u64) -> Arc<Table> {
     let gateway = pb::Instance { name: "gateway@0".into(), incarnation, ..pb::Instance::default() };
     let nodes = vec![pb::Table { epoch: 1, node_id: 2, instances: vec![gateway], ..pb::Table::default() }];
-    let own = pb::Table { epoch: 1, node_id: 1, ..pb::Table::default() };
-    Arc::new(Table::merged(own, ClusterTable { epoch, nodes, ..ClusterTable::default() }, &Table::default()))
+    let local_table = pb::Table { epoch: 1, node_id: 1, ..pb::Table::default() };
+    Arc::new(Table::merged(local_table, ClusterTable { epoch, nodes, ..ClusterTable::default() }, &Table::default()))
 }
 
 /// Connects as the gateway on node 2, and sends the first message.
-async fn greet(life: &Life) -> Wire {
+async fn send_hello(receiver: &FakeReceiver) -> RawLink {
     let hello = link::Hello {
         sender: "gateway@0".into(),
         sender_incarnation: 99,
-        receiver: life.row.name.clone(),
-        receiver_incarnation: life.row.incarnation,
+        receiver: receiver.row.name.clone(),
+        receiver_incarnation: receiver.row.incarnation,
         node: 2,
         ..link::Hello::default()
     };
-    let mut wire = Wire(tokio::net::UnixStream::connect(&life.row.link_socket).await.expect("it listens"));
-    wire.write_preface().await;
-    wire.write(&link::Up { message: Some(link::up::Message::Hello(hello)) }).await;
-    wire
+    let mut raw_link = RawLink(tokio::net::UnixStream::connect(&receiver.row.link_socket).await.expect("it listens"));
+    raw_link.write_preface().await;
+    raw_link.write(&link::Up { message: Some(link::up::Message::Hello(hello)) }).await;
+    raw_link
 }
 
 #[tokio::test]
-async fn moments_of_another_node_come_on_our_clock_however_its_own_goes() {
+async fn remote_times_are_converted_to_the_local_clock() {
     let dir = tempfile::tempdir().expect("temporary folder");
-    let life = Life::start(dir.path(), 1);
+    let receiver = FakeReceiver::start(dir.path(), 1);
     let mut ring = Ring::default();
     // Each item was accepted 10 ms before it was sent. The sender's clock jumps back between the two, which must not matter.
     let batches = [7_000_u64, 900].map(|accepted_ms| {
         let body = Bytes::from([0, 0, accepted_ms].map(u64::to_le_bytes).concat());
-        ring.push(wk_link::Outgoing { bucket: bucket(), kind: Kind::Send, body, keep: Keep::UntilReceived }, Then::Silence);
-        let Batch { first, count, items, ask } = ring.next_batch().expect("an item");
-        link::Up { message: Some(link::up::Message::Batch(link::Batch { first, count, items, ask, clock_ms: accepted_ms + 10 })) }
+        ring.push(wk_link::Outgoing { bucket: bucket(), kind: Kind::Send, body, keep: Keep::UntilReceived }, Completion::Ignore);
+        let Batch { first, count, items, wants_report } = ring.next_batch().expect("an item");
+        link::Up {
+            message: Some(link::up::Message::Batch(link::Batch { first, count, items, ask: wants_report, clock_ms: accepted_ms + 10 })),
+        }
     });
-    let began = monotonic_ms();
-    let mut gateway = greet(&life).await;
+    let started_ms = monotonic_ms();
+    let mut gateway = send_hello(&receiver).await;
     for batch in batches {
         gateway.write(&batch).await;
     }
-    life.seen.wait(2).await;
-    for (_, item) in &*life.seen.items.lock() {
-        let moment = u64::from_le_bytes(item.body[16..24].try_into().expect("eight bytes"));
-        assert!((began..=monotonic_ms()).contains(&(moment + 10)), "{moment} after {began}");
+    receiver.handler.wait_for_items(2).await;
+    for (_, item) in &*receiver.handler.items.lock() {
+        let local_ms = u64::from_le_bytes(item.body[16..24].try_into().expect("eight bytes"));
+        assert!((started_ms..=monotonic_ms()).contains(&(local_ms + 10)), "{local_ms} after {started_ms}");
     }
 }
 
 #[tokio::test]
-async fn what_a_node_that_is_down_owes_goes_to_the_next_owner_before_anything_newer() {
+async fn items_of_a_down_node_reach_the_next_owner_first() {
     let [dir, dir2] = [(); 2].map(|()| tempfile::tempdir().expect("temporary folder"));
-    let (own, other) = (Life::start(dir.path(), 1), Life::start(dir2.path(), 2));
-    let sender = Sender::start(Window::default());
-    sender.table.send_replace(Arc::new(table(1, 1, 2, &[(1, &own), (2, &other)])));
-    sender.push(1, Keep::UntilSettled);
-    sender.push(2, Keep::UntilSettled);
-    other.seen.wait(4).await;
-    let alone = wk_link::Outgoing { bucket: bucket(), kind: Kind::Send, body: Bytes::from_static(&[9]), keep: Keep::UntilSettled };
-    sender.links.push_to(Place::new(NodeId(2), 0), alone, 9);
-    other.seen.wait(5).await;
-    assert_eq!(other.seen.bodies(), [b'<', b'>', 1, 2, 9]);
-    assert_eq!(other.seen.items.lock()[2].0.place(), Place::new(NodeId(1), 0));
+    let (local, remote) = (FakeReceiver::start(dir.path(), 1), FakeReceiver::start(dir2.path(), 2));
+    let test_sender = TestSender::start(Window::default());
+    test_sender.table.send_replace(Arc::new(table(1, 1, 2, &[(1, &local), (2, &remote)])));
+    test_sender.push(1, Keep::UntilSettled);
+    test_sender.push(2, Keep::UntilSettled);
+    remote.handler.wait_for_items(4).await;
+    let unrouted = wk_link::Outgoing { bucket: bucket(), kind: Kind::Send, body: Bytes::from_static(&[9]), keep: Keep::UntilSettled };
+    test_sender.links.push_to(ProcessAddr::new(NodeId(2), 0), unrouted, 9);
+    remote.handler.wait_for_items(5).await;
+    assert_eq!(remote.handler.bodies(), [b'<', b'>', 1, 2, 9]);
+    assert_eq!(remote.handler.items.lock()[2].0.addr(), ProcessAddr::new(NodeId(1), 0));
 
-    // Node 2 is unreachable, and no other node has become the home node yet.
-    sender.table.send_replace(Arc::new(table(1, 2, 2, &[(1, &own)])));
-    sender.wait(|s| *s.done.lock() == [9]).await;
-    sender.push(3, Keep::UntilSettled);
-    assert_eq!(sender.links.unsettled(), 3);
-    sender.table.send_replace(Arc::new(table(1, 3, 1, &[(1, &own)])));
-    own.seen.wait(5).await;
-    assert_eq!(own.seen.bodies(), [b'<', b'>', 1, 2, 3]);
-    let replays: Vec<bool> = own.seen.items.lock().iter().skip(2).map(|(_, item)| item.replay).collect();
+    // Node 2 is unreachable, and no other node has become the serving node yet.
+    test_sender.table.send_replace(Arc::new(table(1, 2, 2, &[(1, &local)])));
+    test_sender.wait_until(|s| *s.done.lock() == [9]).await;
+    test_sender.push(3, Keep::UntilSettled);
+    assert_eq!(test_sender.links.unsettled(), 3);
+    test_sender.table.send_replace(Arc::new(table(1, 3, 1, &[(1, &local)])));
+    local.handler.wait_for_items(5).await;
+    assert_eq!(local.handler.bodies(), [b'<', b'>', 1, 2, 3]);
+    let replays: Vec<bool> = local.handler.items.lock().iter().skip(2).map(|(_, item)| item.replay).collect();
     assert_eq!(replays, [true, true, false]);
 }
 
 #[tokio::test]
-async fn another_program_goes_on_with_links_to_other_nodes_and_sends_nothing_twice() {
+async fn reexec_resumes_remote_links_without_duplicates() {
     let dir = tempfile::tempdir().expect("temporary folder");
-    let other = Life::start(dir.path(), 2);
-    let around = || Arc::new(table(1, 1, 2, &[(2, &other)]));
-    let before = Sender::start(Window::default());
-    before.table.send_replace(around());
-    before.push(1, Keep::UntilSettled);
-    other.seen.wait(3).await;
-    let left = loop {
-        let state = before.links.pack().expect("nothing moves");
+    let remote = FakeReceiver::start(dir.path(), 2);
+    let cluster_table = || Arc::new(table(1, 1, 2, &[(2, &remote)]));
+    let old_sender = TestSender::start(Window::default());
+    old_sender.table.send_replace(cluster_table());
+    old_sender.push(1, Keep::UntilSettled);
+    remote.handler.wait_for_items(3).await;
+    let handover = loop {
+        let state = old_sender.links.pack().expect("nothing moves");
         if state.slots.iter().all(|link| link.greeted) {
-            break Left::read(state, Window::default()).expect("a state");
+            break SenderHandover::unpack(state, Window::default()).expect("a state");
         }
         tokio::task::yield_now().await;
     };
-    drop(before);
+    drop(old_sender);
     // The table with other nodes arrives a moment later.
-    let after = Sender::go_on(left, Window::default());
-    assert_eq!((after.links.unsettled(), after.done.lock().len()), (1, 0));
-    after.table.send_replace(around());
-    after.push(2, Keep::UntilSettled);
-    other.seen.wait(4).await;
-    assert_eq!(other.seen.bodies(), [b'<', b'>', 1, 2]);
+    let new_sender = TestSender::resume(handover, Window::default());
+    assert_eq!((new_sender.links.unsettled(), new_sender.done.lock().len()), (1, 0));
+    new_sender.table.send_replace(cluster_table());
+    new_sender.push(2, Keep::UntilSettled);
+    remote.handler.wait_for_items(4).await;
+    assert_eq!(remote.handler.bodies(), [b'<', b'>', 1, 2]);
 }
 
 #[tokio::test]
-async fn a_sender_of_another_node_replaces_none_of_the_same_name_and_ends_with_its_node() {
+async fn remote_sender_coexists_with_local_one_of_same_name() {
     let dir = tempfile::tempdir().expect("temporary folder");
-    let life = Life::start(dir.path(), 1);
-    let (own, other) = (Sender::start(Window::default()), Sender::start(Window::default()));
-    own.publish(&life.row);
-    life.seen.wait(2).await;
-    other.table.send_replace(Arc::new(table(2, 1, 1, &[(1, &life)])));
-    life.seen.wait(4).await;
-    own.push(1, Keep::UntilReceived);
-    other.push(2, Keep::UntilReceived);
-    life.seen.wait(6).await;
-    assert!(!life.seen.events.lock().contains(&PeerEvent::Gone));
+    let receiver = FakeReceiver::start(dir.path(), 1);
+    let (local, remote) = (TestSender::start(Window::default()), TestSender::start(Window::default()));
+    local.publish(&receiver.row);
+    receiver.handler.wait_for_items(2).await;
+    remote.table.send_replace(Arc::new(table(2, 1, 1, &[(1, &receiver)])));
+    receiver.handler.wait_for_items(4).await;
+    local.push(1, Keep::UntilReceived);
+    remote.push(2, Keep::UntilReceived);
+    receiver.handler.wait_for_items(6).await;
+    assert!(!receiver.handler.events.lock().contains(&PeerEvent::Removed));
 
     let (tables, watch) = watch::channel(Arc::new(Table::default()));
-    life.server.follow(TableWatch::from_channel(watch));
-    tables.send_replace(Arc::new(table(1, 2, 1, &[(1, &life)])));
-    life.seen.gone().await;
-    own.push(3, Keep::UntilReceived);
-    life.seen.wait(7).await;
-    assert_eq!(life.seen.events.lock().iter().filter(|event| **event == PeerEvent::Gone).count(), 1);
+    receiver.server.follow_table(TableWatch::from_channel(watch));
+    tables.send_replace(Arc::new(table(1, 2, 1, &[(1, &receiver)])));
+    receiver.handler.wait_for_removal().await;
+    local.push(3, Keep::UntilReceived);
+    receiver.handler.wait_for_items(7).await;
+    assert_eq!(receiver.handler.events.lock().iter().filter(|event| **event == PeerEvent::Removed).count(), 1);
 }
 
 #[tokio::test]
-async fn a_sender_comes_in_when_its_node_is_up_and_greets_again_when_that_was_away() {
+async fn remote_sender_needs_table_entry_and_resends_preamble() {
     let dir = tempfile::tempdir().expect("temporary folder");
-    let (life, other) = (Life::start(dir.path(), 1), Sender::start(Window::default()));
-    let (tables, watch) = watch::channel(Arc::new(table(1, 1, 1, &[(1, &life)])));
-    life.server.follow(TableWatch::from_channel(watch));
-    assert!(!greet(&life).await.read_preface().await, "an answer would not find the sender");
-    other.table.send_replace(Arc::new(table(2, 1, 1, &[(1, &life)])));
-    other.push(1, Keep::UntilSettled);
-    tables.send_replace(up(2, 99));
-    life.seen.wait(3).await;
-    assert_eq!(life.seen.bodies(), [b'<', b'>', 1]);
+    let (receiver, remote) = (FakeReceiver::start(dir.path(), 1), TestSender::start(Window::default()));
+    let (tables, watch) = watch::channel(Arc::new(table(1, 1, 1, &[(1, &receiver)])));
+    receiver.server.follow_table(TableWatch::from_channel(watch));
+    assert!(!send_hello(&receiver).await.read_preface().await, "an answer would not find the sender");
+    remote.table.send_replace(Arc::new(table(2, 1, 1, &[(1, &receiver)])));
+    remote.push(1, Keep::UntilSettled);
+    tables.send_replace(table_with_remote_gateway(2, 99));
+    receiver.handler.wait_for_items(3).await;
+    assert_eq!(receiver.handler.bodies(), [b'<', b'>', 1]);
 
-    tables.send_replace(Arc::new(table(1, 3, 1, &[(1, &life)])));
-    life.seen.gone().await;
-    tables.send_replace(up(4, 99));
-    life.seen.wait(6).await;
-    assert_eq!(life.seen.bodies()[3..], [b'<', b'>', 1], "what it had told was forgotten with its node");
+    tables.send_replace(Arc::new(table(1, 3, 1, &[(1, &receiver)])));
+    receiver.handler.wait_for_removal().await;
+    tables.send_replace(table_with_remote_gateway(4, 99));
+    receiver.handler.wait_for_items(6).await;
+    assert_eq!(receiver.handler.bodies()[3..], [b'<', b'>', 1], "what it had told was forgotten with its node");
 }
 
 #[tokio::test]
-async fn a_sender_greets_again_when_another_machine_had_its_name_meanwhile() {
+async fn preamble_is_resent_after_another_incarnation_had_the_name() {
     let dir = tempfile::tempdir().expect("temporary folder");
-    let (life, other) = (Life::start(dir.path(), 1), Sender::start(Window::default()));
-    let (tables, watch) = watch::channel(up(1, 99));
-    life.server.follow(TableWatch::from_channel(watch));
-    other.table.send_replace(Arc::new(table(2, 1, 1, &[(1, &life)])));
-    life.seen.wait(2).await;
-    tables.send_replace(up(2, 55));
-    life.seen.gone().await;
-    tables.send_replace(up(3, 99));
-    life.seen.wait(4).await;
-    assert_eq!(life.seen.bodies(), [b'<', b'>', b'<', b'>']);
+    let (receiver, remote) = (FakeReceiver::start(dir.path(), 1), TestSender::start(Window::default()));
+    let (tables, watch) = watch::channel(table_with_remote_gateway(1, 99));
+    receiver.server.follow_table(TableWatch::from_channel(watch));
+    remote.table.send_replace(Arc::new(table(2, 1, 1, &[(1, &receiver)])));
+    receiver.handler.wait_for_items(2).await;
+    tables.send_replace(table_with_remote_gateway(2, 55));
+    receiver.handler.wait_for_removal().await;
+    tables.send_replace(table_with_remote_gateway(3, 99));
+    receiver.handler.wait_for_items(4).await;
+    assert_eq!(receiver.handler.bodies(), [b'<', b'>', b'<', b'>']);
 }
 
 #[tokio::test]
-async fn a_node_that_takes_nothing_is_full_alone() {
+async fn hung_node_congests_only_its_own_link() {
     let [dir, dir2] = [(); 2].map(|()| tempfile::tempdir().expect("temporary folder"));
-    let (own, mut hangs) = (Life::start(dir.path(), 1), Life::start(dir2.path(), 2));
-    hangs.stop.cancel();
-    hangs.thread.take().map(JoinHandle::join).expect("a thread").expect("the life ends well");
-    let sender = Sender::start(Window::default());
-    sender.table.send_replace(Arc::new(table(1, 1, 0, &[(1, &own), (2, &hangs)])));
-    let far = Place::new(NodeId(2), 0);
+    let (local, mut hung) = (FakeReceiver::start(dir.path(), 1), FakeReceiver::start(dir2.path(), 2));
+    hung.stop.cancel();
+    hung.thread.take().map(JoinHandle::join).expect("a thread").expect("the life ends well");
+    let test_sender = TestSender::start(Window::default());
+    test_sender.table.send_replace(Arc::new(table(1, 1, 0, &[(1, &local), (2, &hung)])));
+    let remote_addr = ProcessAddr::new(NodeId(2), 0);
     let push = |to, n: usize, token| {
         let body = Bytes::copy_from_slice(&n.to_le_bytes());
         let item = wk_link::Outgoing { bucket: bucket(), kind: Kind::Send, body, keep: Keep::UntilReceived };
-        sender.links.push_to(to, item, token);
+        test_sender.links.push_to(to, item, token);
     };
-    let last = LinkSetConfig::new(RECEIVER, InstanceName { daemon: Daemon::Gateway, slot: 0 }, 1).ring_items - 1;
+    let last = LinkSetConfig::new(RECEIVER, InstanceName { daemon: Daemon::Gateway, slot: 0 }, 1).ring_items_max - 1;
     for n in 0..last {
-        push(far, n, 0);
+        push(remote_addr, n, 0);
     }
-    assert_eq!(sender.links.full(), []);
-    push(far, last, 7);
-    assert_eq!((sender.links.full(), sender.links.congested()), (vec![far], true));
-    push(Place::here(0), 1, 0);
-    own.seen.wait(3).await;
+    assert_eq!(test_sender.links.congested_addrs(), []);
+    push(remote_addr, last, 7);
+    assert_eq!((test_sender.links.congested_addrs(), test_sender.links.is_congested()), (vec![remote_addr], true));
+    push(ProcessAddr::local(0), 1, 0);
+    local.handler.wait_for_items(3).await;
 
-    let next = Life::start(dir2.path(), 3);
-    sender.table.send_replace(Arc::new(table(1, 2, 0, &[(1, &own), (2, &next)])));
-    sender.wait(|s| *s.done.lock() == [7]).await;
-    assert_eq!(sender.links.full(), []);
-    assert!(next.seen.items.lock().iter().skip(2).map(|(_, item)| item.body.to_vec()).eq((0..=last).map(|n| n.to_le_bytes().to_vec())));
+    let next = FakeReceiver::start(dir2.path(), 3);
+    test_sender.table.send_replace(Arc::new(table(1, 2, 0, &[(1, &local), (2, &next)])));
+    test_sender.wait_until(|s| *s.done.lock() == [7]).await;
+    assert_eq!(test_sender.links.congested_addrs(), []);
+    assert!(next.handler.items.lock().iter().skip(2).map(|(_, item)| item.body.to_vec()).eq((0..=last).map(|n| n.to_le_bytes().to_vec())));
 }
 
 #[tokio::test]
-async fn the_cluster_daemon_hears_of_a_node_that_is_behind_for_long() {
+async fn lagging_node_is_reported_to_the_cluster_daemon() {
     let [dir, dir2] = [(); 2].map(|()| tempfile::tempdir().expect("temporary folder"));
-    let (slow, mut cluster) = (Life::start(dir.path(), 1), Life::start(dir2.path(), 2));
+    let (slow, mut cluster) = (FakeReceiver::start(dir.path(), 1), FakeReceiver::start(dir2.path(), 2));
     let socket = dir.path().join("cluster");
-    let asked = tokio::net::UnixListener::bind(&socket).expect("bind");
+    let listener = tokio::net::UnixListener::bind(&socket).expect("bind");
     (cluster.row.name, cluster.row.link_socket) = ("cluster@0".into(), socket.display().to_string());
-    let sender = Sender::start(Window::default());
-    sender.table.send_replace(Arc::new(table(1, 1, 2, &[(1, &cluster), (2, &slow)])));
-    sender.push(1, Keep::UntilSettled);
-    slow.seen.wait(3).await;
+    let test_sender = TestSender::start(Window::default());
+    test_sender.table.send_replace(Arc::new(table(1, 1, 2, &[(1, &cluster), (2, &slow)])));
+    test_sender.push(1, Keep::UntilSettled);
+    slow.handler.wait_for_items(3).await;
     // From now on time advances as soon as there is nothing else to do.
     tokio::time::pause();
-    let began = tokio::time::Instant::now();
-    tokio::time::timeout(Duration::from_secs(60), asked.accept()).await.expect("in time").expect("a connection");
-    assert!(began.elapsed() >= Duration::from_secs(9), "after {:?}", began.elapsed());
+    let started = tokio::time::Instant::now();
+    tokio::time::timeout(Duration::from_secs(60), listener.accept()).await.expect("in time").expect("a connection");
+    assert!(started.elapsed() >= Duration::from_secs(9), "after {:?}", started.elapsed());
 }

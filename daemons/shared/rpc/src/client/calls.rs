@@ -1,4 +1,4 @@
-//! Typed calls. Each method sends one request and returns its answer. Errors and cancel safety are those of [`ClusterData::call`].
+//! Typed calls. Each method sends one request and returns its response. Errors and cancel safety are those of [`ClusterDataClient::call`].
 
 use std::time::Duration;
 
@@ -7,36 +7,36 @@ use tokio::time::Instant;
 use wk_proto::cluster::v1 as pb;
 use wk_types::features::RETENTION;
 
-use super::{CallError, ClusterData, Op, ReplyResult};
+use super::{CallError, ClusterDataClient, Op, ReplyResult};
 use crate::limits::{CONTROL_DEADLINE, LEASE_DEADLINE, LOOKUP_DEADLINE, SEARCH_DEADLINE};
 
-/// Additional time for the answer to a long poll.
+/// Additional time for the response to a long poll.
 const LONG_POLL_MARGIN: Duration = Duration::from_secs(2);
 
 /// Maximum number of messages and receivers in one [`pb::CurrentRequest`]. A single message may have more receivers.
-const CURRENT_NAMES_MAX: usize = 2_000;
+const CURRENT_REQUEST_ENTRIES_MAX: usize = 2_000;
 /// Maximum number of dead letters in one proposal.
-const DEAD_COMMANDS_MAX: usize = 500;
-/// Maximum size of the dead letters in one proposal. A single letter may be larger. Unit: bytes.
-const DEAD_COMMANDS_BYTES: usize = 2 << 20;
+const DEAD_LETTER_BATCH_LEN_MAX: usize = 500;
+/// Maximum size of the dead letters in one proposal. A single one may be larger. Unit: bytes.
+const DEAD_LETTER_BATCH_BYTES_MAX: usize = 2 << 20;
 
 macro_rules! call {
-    ($self:ident, $op:ident($request:expr), $deadline:expr) => {
-        match $self.call(Op::$op($request), $deadline).await? {
+    ($self:ident, $op:ident($request:expr), $timeout:expr) => {
+        match $self.call(Op::$op($request), $timeout).await? {
             ReplyResult::$op(reply) => Ok(reply),
             _ => Err(CallError::Mismatch),
         }
     };
 }
 
-/// Calls an operation that changes nothing. If the stream ends before the answer, it is retried within the same deadline.
-macro_rules! ask {
-    ($self:ident, $op:ident($request:expr), $deadline:expr) => {{
-        let (request, until) = ($request, Instant::now() + $deadline);
+/// Calls an operation that changes nothing. If the stream ends before the response, it is retried within the same deadline.
+macro_rules! call_with_retry {
+    ($self:ident, $op:ident($request:expr), $timeout:expr) => {{
+        let (request, deadline) = ($request, Instant::now() + $timeout);
         loop {
-            let left = until.saturating_duration_since(Instant::now());
-            match $self.call(Op::$op(request.clone()), left).await {
-                Err(CallError::UnknownOutcome) if Instant::now() < until => {}
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            match $self.call(Op::$op(request.clone()), remaining).await {
+                Err(CallError::UnknownOutcome) if Instant::now() < deadline => {}
                 Ok(ReplyResult::$op(reply)) => break Ok(reply),
                 Ok(_) => break Err(CallError::Mismatch),
                 Err(err) => break Err(err),
@@ -45,24 +45,24 @@ macro_rules! ask {
     }};
 }
 
-impl ClusterData {
-    /// Appends batches of several channels. The answer has one entry for each channel, in order.
+impl ClusterDataClient {
+    /// Appends batches of several channels. The response has one entry for each channel, in order.
     ///
     /// # Errors
     /// [`CallError`]. Errors of single channels are in the reply.
-    pub async fn append(&self, request: pb::AppendRequest, deadline: Duration) -> Result<pb::AppendReply, CallError> {
-        call!(self, Append(request), deadline)
+    pub async fn append(&self, request: pb::AppendRequest, timeout: Duration) -> Result<pb::AppendReply, CallError> {
+        call!(self, Append(request), timeout)
     }
 
-    /// Reads single values in one batch. The answers have the order of the queries.
+    /// Reads single values in one batch. The responses have the order of the queries.
     ///
     /// # Errors
-    /// [`CallError`], and [`CallError::Mismatch`] when the number of answers differs.
+    /// [`CallError`], and [`CallError::Mismatch`] when the number of responses differs.
     pub async fn lookup(&self, queries: Vec<pb::Query>) -> Result<Vec<pb::Answer>, CallError> {
         let count = queries.len();
         let reply: Result<pb::LookupReply, CallError> = call!(self, Lookup(pb::LookupRequest { queries }), LOOKUP_DEADLINE);
-        let answers = reply?.answers;
-        if answers.len() == count { Ok(answers) } else { Err(CallError::Mismatch) }
+        let responses = reply?.answers;
+        if responses.len() == count { Ok(responses) } else { Err(CallError::Mismatch) }
     }
 
     /// Returns messages of one channel by sequence number. If the cluster process dies, the request is retried within the deadline.
@@ -70,7 +70,7 @@ impl ClusterData {
     /// # Errors
     /// [`CallError`].
     pub async fn read(&self, request: pb::ReadRequest) -> Result<pb::ReadReply, CallError> {
-        ask!(self, Read(request), LOOKUP_DEADLINE)
+        call_with_retry!(self, Read(request), LOOKUP_DEADLINE)
     }
 
     /// Changes metadata, with at most 2,048 commands. Commands for one shard are applied together and in order. Returns the log index of the first
@@ -96,8 +96,8 @@ impl ClusterData {
     /// # Errors
     /// [`CallError`].
     pub async fn journal(&self, request: pb::JournalRequest) -> Result<pb::JournalReply, CallError> {
-        let deadline = Duration::from_millis(request.wait_ms) + LONG_POLL_MARGIN;
-        call!(self, Journal(request), deadline)
+        let timeout = Duration::from_millis(request.wait_ms) + LONG_POLL_MARGIN;
+        call!(self, Journal(request), timeout)
     }
 
     /// Returns members of a list in key order. Retried like [`Self::read`].
@@ -105,26 +105,27 @@ impl ClusterData {
     /// # Errors
     /// [`CallError`].
     pub async fn scan(&self, request: pb::ScanRequest) -> Result<pb::ScanReply, CallError> {
-        ask!(self, Scan(request), LOOKUP_DEADLINE)
+        call_with_retry!(self, Scan(request), LOOKUP_DEADLINE)
     }
 
     /// Counts the members who have read messages of a channel. A cluster daemon of an earlier release refuses it with [`pb::Code::Rejected`].
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn readers(&self, request: pb::ReadersRequest) -> Result<pb::ReadersReply, CallError> {
-        ask!(self, Readers(request), CONTROL_DEADLINE)
+    pub async fn count_readers(&self, request: pb::ReadersRequest) -> Result<pb::ReadersReply, CallError> {
+        call_with_retry!(self, Readers(request), CONTROL_DEADLINE)
     }
 
     /// Returns the heads of up to 4,096 channels in the order of the request. A head is the state of a channel, and of one user in it.
     ///
     /// # Errors
     /// [`CallError`], also when only one channel could not be read.
-    pub async fn heads(&self, channels: Vec<pb::HeadOf>) -> Result<Vec<pb::Head>, CallError> {
+    pub async fn channel_heads(&self, channels: Vec<pb::HeadOf>) -> Result<Vec<pb::Head>, CallError> {
         let queries = channels.into_iter().map(|head| pb::Query { of: Some(pb::query::Of::Head(head)) }).collect();
-        let answers = self.lookup(queries).await?;
-        let head = |answer: pb::Answer| answer.error.map_or_else(|| answer.head.ok_or(CallError::Mismatch), |error| Err(error.into()));
-        answers.into_iter().map(head).collect()
+        let responses = self.lookup(queries).await?;
+        let head =
+            |response: pb::Answer| response.error.map_or_else(|| response.head.ok_or(CallError::Mismatch), |error| Err(error.into()));
+        responses.into_iter().map(head).collect()
     }
 
     /// Returns the state of many channels, each with its newest messages. A reply that is full ends early. The caller must then ask again for the
@@ -132,8 +133,9 @@ impl ClusterData {
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn recent(&self, channels: Vec<pb::HeadOf>, limit: u32) -> Result<Vec<pb::Recent>, CallError> {
-        let reply: Result<pb::RecentReply, CallError> = ask!(self, Recent(pb::RecentRequest { channels, limit }), CONTROL_DEADLINE);
+    pub async fn recent_messages(&self, channels: Vec<pb::HeadOf>, limit: u32) -> Result<Vec<pb::Recent>, CallError> {
+        let reply: Result<pb::RecentReply, CallError> =
+            call_with_retry!(self, Recent(pb::RecentRequest { channels, limit }), CONTROL_DEADLINE);
         Ok(reply?.channels)
     }
 
@@ -142,7 +144,7 @@ impl ClusterData {
     /// # Errors
     /// [`CallError`].
     pub async fn conversations(&self, uid: &str, after: Option<pb::ChannelRef>, limit: u32) -> Result<pb::ConversationsReply, CallError> {
-        ask!(self, Conversations(pb::ConversationsRequest { uid: uid.to_owned(), after, limit }), CONTROL_DEADLINE)
+        call_with_retry!(self, Conversations(pb::ConversationsRequest { uid: uid.to_owned(), after, limit }), CONTROL_DEADLINE)
     }
 
     /// Returns the conversations of a user that have new messages or waiting commands.
@@ -151,15 +153,15 @@ impl ClusterData {
     /// # Errors
     /// [`CallError`].
     pub async fn news(&self, request: pb::NewsRequest) -> Result<pb::NewsReply, CallError> {
-        ask!(self, News(request), CONTROL_DEADLINE)
+        call_with_retry!(self, News(request), CONTROL_DEADLINE)
     }
 
     /// Returns the unfinished work of the channels in some buckets, oldest first for each channel.
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn owed(&self, buckets: Vec<u32>) -> Result<pb::OwedReply, CallError> {
-        ask!(self, Owed(pb::OwedRequest { buckets }), CONTROL_DEADLINE)
+    pub async fn pending_updates(&self, buckets: Vec<u32>) -> Result<pb::OwedReply, CallError> {
+        call_with_retry!(self, Owed(pb::OwedRequest { buckets }), CONTROL_DEADLINE)
     }
 
     /// Returns the channels of a bucket that have messages, subscribers or a row of their own.
@@ -167,7 +169,7 @@ impl ClusterData {
     /// # Errors
     /// [`CallError`].
     pub async fn channels(&self, request: pb::ChannelsRequest) -> Result<pb::ChannelsReply, CallError> {
-        ask!(self, Channels(request), CONTROL_DEADLINE)
+        call_with_retry!(self, Channels(request), CONTROL_DEADLINE)
     }
 
     /// Returns rows of a table in one bucket.
@@ -175,15 +177,15 @@ impl ClusterData {
     /// # Errors
     /// [`CallError`].
     pub async fn rows(&self, request: pb::RowsRequest) -> Result<pb::RowsReply, CallError> {
-        ask!(self, Rows(request), CONTROL_DEADLINE)
+        call_with_retry!(self, Rows(request), CONTROL_DEADLINE)
     }
 
     /// Returns the newest rows of a table, or channels with messages. A cluster daemon of an earlier release refuses it with [`pb::Code::Rejected`].
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn newest(&self, request: pb::NewestRequest) -> Result<pb::NewestReply, CallError> {
-        ask!(self, Newest(request), SEARCH_DEADLINE)
+    pub async fn newest_rows(&self, request: pb::NewestRequest) -> Result<pb::NewestReply, CallError> {
+        call_with_retry!(self, Newest(request), SEARCH_DEADLINE)
     }
 
     /// Returns messages of one channel by sequence number, id or client number.
@@ -191,7 +193,7 @@ impl ClusterData {
     /// # Errors
     /// [`CallError`].
     pub async fn find(&self, request: pb::FindRequest) -> Result<pb::FindReply, CallError> {
-        ask!(self, Find(request), CONTROL_DEADLINE)
+        call_with_retry!(self, Find(request), CONTROL_DEADLINE)
     }
 
     /// Removes messages of one channel by sequence number, id or client number. Returns their number. Features: [`wk_types::features::RETENTION`].
@@ -233,16 +235,16 @@ impl ClusterData {
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn edited(&self, request: pb::EditedRequest) -> Result<pb::EditedReply, CallError> {
-        ask!(self, Edited(request), CONTROL_DEADLINE)
+    pub async fn edited_messages(&self, request: pb::EditedRequest) -> Result<pb::EditedReply, CallError> {
+        call_with_retry!(self, Edited(request), CONTROL_DEADLINE)
     }
 
     /// Returns the disk space that the messages of a channel use, and the limits of the channel.
     ///
     /// # Errors
     /// [`CallError`]. A cluster daemon without support for the request refuses it.
-    pub async fn extent(&self, channel: pb::ChannelRef) -> Result<pb::ExtentReply, CallError> {
-        ask!(self, Extent(pb::ExtentRequest { channel: Some(channel) }), CONTROL_DEADLINE)
+    pub async fn channel_disk_usage(&self, channel: pb::ChannelRef) -> Result<pb::ExtentReply, CallError> {
+        call_with_retry!(self, Extent(pb::ExtentRequest { channel: Some(channel) }), CONTROL_DEADLINE)
     }
 
     /// Returns messages of all channels that match a filter, newest first.
@@ -250,7 +252,7 @@ impl ClusterData {
     /// # Errors
     /// [`CallError`].
     pub async fn search(&self, request: pb::SearchRequest) -> Result<pb::SearchReply, CallError> {
-        ask!(self, Search(request), SEARCH_DEADLINE)
+        call_with_retry!(self, Search(request), SEARCH_DEADLINE)
     }
 
     /// Returns the oldest events that wait for a backend.
@@ -258,26 +260,26 @@ impl ClusterData {
     /// # Errors
     /// [`CallError`].
     pub async fn spool(&self, request: pb::SpoolRequest) -> Result<pb::SpoolReply, CallError> {
-        ask!(self, Spool(request), CONTROL_DEADLINE)
+        call_with_retry!(self, Spool(request), CONTROL_DEADLINE)
     }
 
-    /// Stores dead letters. A letter replaces one with the same key, so the call can be repeated. If an endpoint has more than 10,000 letters, the
+    /// Stores dead letters. Each replaces one with the same key, so the call can be repeated. If an endpoint has more than 10,000 dead letters, the
     /// oldest are removed.
     ///
     /// # Errors
-    /// [`CallError`]. Some letters may have been stored. `NotReady` for 10 minutes after an upgrade.
-    pub async fn put_dead(&self, letters: Vec<pb::DeadLetter>) -> Result<(), CallError> {
-        self.check_dead()?;
+    /// [`CallError`]. Some dead letters may have been stored. `NotReady` for 10 minutes after an upgrade.
+    pub async fn put_dead_letters(&self, dead_letters: Vec<pb::DeadLetter>) -> Result<(), CallError> {
+        self.check_dead_letter_support()?;
         let (mut commands, mut bytes) = (Vec::new(), 0);
-        for letter in letters {
-            let size = letter.encoded_len();
-            if !commands.is_empty() && (commands.len() == DEAD_COMMANDS_MAX || bytes + size > DEAD_COMMANDS_BYTES) {
+        for dead_letter in dead_letters {
+            let size = dead_letter.encoded_len();
+            if !commands.is_empty() && (commands.len() == DEAD_LETTER_BATCH_LEN_MAX || bytes + size > DEAD_LETTER_BATCH_BYTES_MAX) {
                 self.propose(std::mem::take(&mut commands)).await?;
                 bytes = 0;
             }
             bytes += size;
-            let routing_id = letter.key.as_ref().map(|key| key.endpoint.clone()).unwrap_or_default();
-            commands.push(pb::Command { routing_id, change: Some(pb::command::Change::DeadLetter(letter)) });
+            let routing_id = dead_letter.key.as_ref().map(|key| key.endpoint.clone()).unwrap_or_default();
+            commands.push(pb::Command { routing_id, change: Some(pb::command::Change::DeadLetter(dead_letter)) });
         }
         if commands.is_empty() { Ok(()) } else { self.propose(commands).await.map(drop) }
     }
@@ -287,29 +289,29 @@ impl ClusterData {
     ///
     /// # Errors
     /// [`CallError`]. `NotReady` for 10 minutes after an upgrade.
-    pub async fn dead(&self, endpoint: &str, after: Option<pb::DeadKey>, limit: u32) -> Result<pb::DeadReply, CallError> {
-        self.check_dead()?;
-        ask!(self, Dead(pb::DeadRequest { endpoint: endpoint.to_owned(), after, limit }), CONTROL_DEADLINE)
+    pub async fn dead_letters(&self, endpoint: &str, after: Option<pb::DeadKey>, limit: u32) -> Result<pb::DeadReply, CallError> {
+        self.check_dead_letter_support()?;
+        call_with_retry!(self, Dead(pb::DeadRequest { endpoint: endpoint.to_owned(), after, limit }), CONTROL_DEADLINE)
     }
 
     /// Removes dead letters.
     ///
     /// # Errors
     /// [`CallError`]. The call can be repeated. `NotReady` for 10 minutes after an upgrade.
-    pub async fn remove_dead(&self, keys: &[pb::DeadKey]) -> Result<(), CallError> {
-        self.check_dead()?;
+    pub async fn remove_dead_letters(&self, keys: &[pb::DeadKey]) -> Result<(), CallError> {
+        self.check_dead_letter_support()?;
         let command = |key: &pb::DeadKey| {
             let change = Some(pb::command::Change::RemoveDead(key.clone()));
             pb::Command { routing_id: key.endpoint.clone(), change }
         };
-        for keys in keys.chunks(DEAD_COMMANDS_MAX) {
+        for keys in keys.chunks(DEAD_LETTER_BATCH_LEN_MAX) {
             self.propose(keys.iter().map(command).collect()).await?;
         }
         Ok(())
     }
 
-    fn check_dead(&self) -> Result<(), CallError> {
-        if self.features() >= RETENTION {
+    fn check_dead_letter_support(&self) -> Result<(), CallError> {
+        if self.feature_level() >= RETENTION {
             return Ok(());
         }
         let detail = "dead letters come 10 minutes after the upgrade".to_owned();
@@ -321,46 +323,46 @@ impl ClusterData {
     /// # Errors
     /// [`CallError`].
     pub async fn events(&self, streams: Vec<pb::EventsOf>) -> Result<Vec<pb::Events>, CallError> {
-        self.events_within(pb::EventsRequest { of: streams, ..pb::EventsRequest::default() }).await
+        self.events_with_limits(pb::EventsRequest { of: streams, ..pb::EventsRequest::default() }).await
     }
 
     /// Like [`Self::events`], with only the values that the request wants.
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn events_within(&self, mut request: pb::EventsRequest) -> Result<Vec<pb::Events>, CallError> {
+    pub async fn events_with_limits(&self, mut request: pb::EventsRequest) -> Result<Vec<pb::Events>, CallError> {
         let mut all = Vec::with_capacity(request.of.len());
         while !request.of.is_empty() {
-            let reply: Result<pb::EventsReply, CallError> = ask!(self, Events(request.clone()), CONTROL_DEADLINE);
+            let reply: Result<pb::EventsReply, CallError> = call_with_retry!(self, Events(request.clone()), CONTROL_DEADLINE);
             let mut events = reply?.events;
             if events.is_empty() || events.len() > request.of.len() {
                 return Err(CallError::Mismatch);
             }
             request.of.drain(..events.len());
-            events.iter_mut().for_each(|events| request.fit(events));
+            events.iter_mut().for_each(|events| request.apply_limits(events));
             all.extend(events);
         }
         Ok(all)
     }
 
-    /// Compares copies of messages with the stored ones. The answers have the order of the copies.
+    /// Compares copies of messages with the stored ones. The responses have the order of the copies.
     ///
     /// # Errors
     /// [`CallError`]. The copies must not be sent then; try again later.
-    pub async fn current(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
+    pub async fn current_messages(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
         let mut all = Vec::with_capacity(copies.len());
         while let Some(rest) = copies.get(all.len()..).filter(|rest| !rest.is_empty()) {
-            let mut names = 0;
+            let mut entry_count = 0;
             let fits = |copy: &&pb::MessageCopy| {
-                let is_first = names == 0;
-                names += 1 + copy.receivers.len();
-                is_first || names <= CURRENT_NAMES_MAX
+                let is_first = entry_count == 0;
+                entry_count += 1 + copy.receivers.len();
+                is_first || entry_count <= CURRENT_REQUEST_ENTRIES_MAX
             };
             let request = pb::CurrentRequest { copies: rest.iter().take_while(fits).cloned().collect() };
-            let asked = request.copies.len();
-            let reply: Result<pb::CurrentReply, CallError> = ask!(self, Current(request), CONTROL_DEADLINE);
+            let requested = request.copies.len();
+            let reply: Result<pb::CurrentReply, CallError> = call_with_retry!(self, Current(request), CONTROL_DEADLINE);
             match reply {
-                Ok(reply) if (1..=asked).contains(&reply.messages.len()) => all.extend(reply.messages),
+                Ok(reply) if (1..=requested).contains(&reply.messages.len()) => all.extend(reply.messages),
                 Ok(_) => return Err(CallError::Mismatch),
                 // UNTIL 0.5: remove this arm. An older cluster daemon does not know the request, so the copies are sent as they are.
                 Err(err) if err.code() == pb::Code::Rejected => all.resize(copies.len(), pb::Current::default()),
@@ -385,7 +387,7 @@ impl ClusterData {
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn take_over(&self, cursors: Vec<pb::Cursor>, owner: pb::Owner) -> Result<Vec<u64>, CallError> {
+    pub async fn take_over_buckets(&self, cursors: Vec<pb::Cursor>, owner: pb::Owner) -> Result<Vec<u64>, CallError> {
         let request = pb::SaveCursorsRequest { cursors, owner: Some(owner) };
         let reply: Result<pb::SaveCursorsReply, CallError> = call!(self, SaveCursors(request), CONTROL_DEADLINE);
         Ok(reply?.applied)

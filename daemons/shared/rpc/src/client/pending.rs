@@ -6,28 +6,28 @@ use tokio::sync::oneshot;
 use super::{CallError, ReplyResult};
 
 /// Result for a waiting caller.
-pub(super) type Answer = Result<ReplyResult, CallError>;
+pub(super) type CallResult = Result<ReplyResult, CallError>;
 
-/// Open requests. An id consists of a slot and a counter (`round`), so that a late answer cannot be matched to a later request in the same slot.
+/// Open requests. An id consists of a slot and a counter (`generation`), so that a late response cannot be matched to a later request in the same slot.
 #[derive(Debug, Default)]
-pub(super) struct Pending {
-    slots: Slab<(u32, oneshot::Sender<Answer>)>,
-    round: u32,
+pub(super) struct PendingCalls {
+    slots: Slab<(u32, oneshot::Sender<CallResult>)>,
+    generation: u32,
 }
 
-impl Pending {
+impl PendingCalls {
     /// Registers a waiter and returns the id of its request.
-    pub(super) fn insert(&mut self, waiter: oneshot::Sender<Answer>) -> u64 {
-        self.round = self.round.wrapping_add(1);
-        let slot = self.slots.insert((self.round, waiter));
-        u64::try_from(slot).unwrap_or(u64::MAX) << 32 | u64::from(self.round)
+    pub(super) fn insert(&mut self, waiter: oneshot::Sender<CallResult>) -> u64 {
+        self.generation = self.generation.wrapping_add(1);
+        let slot = self.slots.insert((self.generation, waiter));
+        u64::try_from(slot).unwrap_or(u64::MAX) << 32 | u64::from(self.generation)
     }
 
     /// Removes and returns the waiter of `id`; `None`: it is gone.
-    pub(super) fn take(&mut self, id: u64) -> Option<oneshot::Sender<Answer>> {
+    pub(super) fn take(&mut self, id: u64) -> Option<oneshot::Sender<CallResult>> {
         let slot = usize::try_from(id >> 32).ok()?;
-        let (round, _) = self.slots.get(slot)?;
-        (u64::from(*round) == id & 0xffff_ffff).then(|| self.slots.remove(slot).1)
+        let (generation, _) = self.slots.get(slot)?;
+        (u64::from(*generation) == id & 0xffff_ffff).then(|| self.slots.remove(slot).1)
     }
 
     /// Ends every open request with an unknown outcome, by dropping the waiters.
@@ -45,17 +45,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_late_answer_does_not_meet_the_next_request() {
-        let mut pending = Pending::default();
+    fn late_response_does_not_match_a_reused_slot() {
+        let mut pending_calls = PendingCalls::default();
         let (a, _a) = oneshot::channel();
-        let first = pending.insert(a);
-        assert!(pending.take(first).is_some());
+        let first = pending_calls.insert(a);
+        assert!(pending_calls.take(first).is_some());
         let (b, _b) = oneshot::channel();
-        let second = pending.insert(b);
+        let second = pending_calls.insert(b);
         assert_eq!(first >> 32, second >> 32);
-        assert!(pending.take(first).is_none());
-        assert!(pending.take(second).is_some());
-        assert!(pending.take(u64::MAX).is_none());
-        assert_eq!(pending.len(), 0);
+        assert!(pending_calls.take(first).is_none());
+        assert!(pending_calls.take(second).is_some());
+        assert!(pending_calls.take(u64::MAX).is_none());
+        assert_eq!(pending_calls.len(), 0);
     }
 }

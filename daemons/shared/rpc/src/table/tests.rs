@@ -11,47 +11,53 @@ fn node(id: u32, epoch: u64, [slots, next]: [u32; 2]) -> pb::Table {
     pb::Table { epoch, node_id: id, instances: (0..slots).map(row).collect(), pools: vec![pool], ..pb::Table::default() }
 }
 
-/// Cluster of nodes 1 to 3, as node 1 sees it. User workers work on `home`.
-fn cluster(epoch: u64, home: u32, up: &[u32]) -> ClusterTable {
-    let homes = PbHomes { daemon: USER.to_string(), nodes: vec![home] };
-    ClusterTable { epoch, pools: vec![homes], nodes: up.iter().map(|id| node(*id, 5, [1, 0])).collect(), met: u64::MAX }
+/// Cluster of nodes 1 to 3, as node 1 sees it. User workers work on `serving_node`.
+fn cluster(epoch: u64, serving_node: u32, up_nodes: &[u32]) -> ClusterTable {
+    let pool_nodes = PbHomes { daemon: USER.to_string(), nodes: vec![serving_node] };
+    ClusterTable { epoch, pools: vec![pool_nodes], nodes: up_nodes.iter().map(|id| node(*id, 5, [1, 0])).collect(), met: u64::MAX }
 }
 
 #[test]
-fn buckets_belong_to_the_workers_of_the_node_that_serves() {
-    let alone = Table::from(node(1, 4, [2, 0]));
-    let ours = Table::merged(node(1, 4, [2, 0]), cluster(3, 1, &[2, 3]), &Table::default());
-    assert!(ours.owners(USER).eq(alone.owners(USER)));
+fn buckets_belong_to_workers_of_the_serving_node() {
+    let single_node = Table::from(node(1, 4, [2, 0]));
+    let serving_locally = Table::merged(node(1, 4, [2, 0]), cluster(3, 1, &[2, 3]), &Table::default());
+    assert!(serving_locally.owners(USER).eq(single_node.owners(USER)));
     let table = Table::merged(node(1, 4, [2, 0]), cluster(3, 2, &[2, 3]), &Table::default());
-    let [two, three] = [2, 3].map(|node| Place::new(NodeId(node), 0));
-    for of in Bucket::all() {
-        assert_eq!((table.owner(USER, of), table.next(USER, of), table.moves(USER, of)), (Some(two), Some(two), false));
+    let [two, three] = [2, 3].map(|node| ProcessAddr::new(NodeId(node), 0));
+    for bucket in Bucket::all() {
+        assert_eq!(
+            (table.owner(USER, bucket), table.next_owner(USER, bucket), table.is_bucket_moving(USER, bucket)),
+            (Some(two), Some(two), false)
+        );
     }
     assert_eq!(table.row(USER, two).unwrap().incarnation, 2);
-    assert!(table.places(USER).into_iter().eq([Place::here(0), Place::here(1), two, three]));
-    assert_eq!((table.everywhere(USER).count(), table.instances_of(USER).count()), (4, 2));
-    assert_eq!((table.epoch, table.owner_epoch(), table.among(), alone.among()), (7, 7, NodeId(1), NodeId(0)));
+    assert!(table.addrs(USER).into_iter().eq([ProcessAddr::local(0), ProcessAddr::local(1), two, three]));
+    assert_eq!((table.rows_on_all_nodes(USER).count(), table.instances_of(USER).count()), (4, 2));
+    assert_eq!((table.epoch, table.owner_epoch(), table.cluster_node_id(), single_node.cluster_node_id()), (7, 7, NodeId(1), NodeId(0)));
 }
 
 #[test]
-fn buckets_have_no_owner_while_the_node_that_serves_is_not_known() {
+fn buckets_have_no_owner_while_serving_node_is_down() {
     let before = Table::merged(node(1, 4, [1, 0]), cluster(3, 3, &[2, 3]), &Table::default());
     let table = Table::merged(node(1, 4, [1, 0]), cluster(3, 3, &[2]), &before);
     assert!(table.owners(USER).all(|owners| owners == [None, None]) && !table.is_moving(USER));
-    let place = Place::new(NodeId(3), 0);
-    assert!(before.expects(USER, place) && !table.expects(USER, place) && table.row(USER, place).is_none());
+    let addr = ProcessAddr::new(NodeId(3), 0);
+    assert!(before.is_expected(USER, addr) && !table.is_expected(USER, addr) && table.row(USER, addr).is_none());
 }
 
 #[test]
-fn owners_of_all_buckets_are_those_of_each() {
-    for (home, slots) in [(1, [2, 0]), (1, [2, 3]), (2, [2, 3]), (3, [1, 0])] {
-        let table = Table::merged(node(1, 4, slots), cluster(3, home, &[2]), &Table::default());
-        assert!(Bucket::all().map(|of| [table.owner(USER, of), table.next(USER, of)]).eq(table.owners(USER)), "{home} {slots:?}");
+fn owners_matches_per_bucket_lookups() {
+    for (serving_node, slots) in [(1, [2, 0]), (1, [2, 3]), (2, [2, 3]), (3, [1, 0])] {
+        let table = Table::merged(node(1, 4, slots), cluster(3, serving_node, &[2]), &Table::default());
+        assert!(
+            Bucket::all().map(|bucket| [table.owner(USER, bucket), table.next_owner(USER, bucket)]).eq(table.owners(USER)),
+            "{serving_node} {slots:?}"
+        );
     }
 }
 
 #[test]
-fn numbers_grow_with_every_change_of_owners_anywhere() {
+fn epoch_increases_with_owner_change_on_any_node() {
     let first = Table::merged(node(1, 9, [1, 0]), cluster(3, 2, &[2]), &Table::default());
     let same = Table::merged(node(1, 9, [1, 0]), cluster(3, 2, &[2]), &first);
     assert_eq!((first.epoch, same.epoch), (12, 12));
@@ -59,26 +65,26 @@ fn numbers_grow_with_every_change_of_owners_anywhere() {
     other.nodes.push(node(2, 6, [1, 2]));
     let scaled = Table::merged(node(1, 9, [1, 0]), other, &same);
     assert_eq!((scaled.epoch, scaled.owner_epoch()), (13, 12));
-    assert_eq!(scaled.met(), Met { node: 9, cluster: 3, others: BTreeMap::from([(NodeId(2), 6)]) });
-    let moving = Bucket::all().filter(|of| scaled.moves(USER, *of)).count();
+    assert_eq!(scaled.source_epochs(), SourceEpochs { local: 9, cluster: 3, remote: BTreeMap::from([(NodeId(2), 6)]) });
+    let moving = Bucket::all().filter(|bucket| scaled.is_bucket_moving(USER, *bucket)).count();
     assert!((1..1_024).contains(&moving), "{moving}");
     let down = Table::merged(node(1, 9, [1, 0]), cluster(4, 1, &[]), &scaled);
     assert_eq!(down.epoch, 14, "also when a node is left out");
 }
 
 #[test]
-fn workers_work_on_the_node_that_serves_and_gateways_everywhere() {
+fn workers_are_active_on_serving_node_gateways_on_all() {
     let gateway = |id: u32| pb::Instance { name: "gateway@0".into(), incarnation: u64::from(id), ..pb::Instance::default() };
     let with_gateway = |id| {
         let mut table = node(id, 5, [1, 0]);
         table.instances.push(gateway(id));
         table
     };
-    let mut around = cluster(3, 2, &[]);
-    around.nodes = vec![with_gateway(2), with_gateway(3)];
-    let table = Table::merged(with_gateway(1), around, &Table::default());
-    let [home, other] = [2, 3].map(|node| Place::new(NodeId(node), 0));
-    let relies = |daemon| [Place::here(0), home, other].map(|place| table.relies_on(daemon, place));
-    assert_eq!((relies(USER), relies(Daemon::Gateway)), ([false, true, false], [true; 3]));
-    assert!(table.expects(USER, other), "it may have something left to say");
+    let mut cluster_table = cluster(3, 2, &[]);
+    cluster_table.nodes = vec![with_gateway(2), with_gateway(3)];
+    let table = Table::merged(with_gateway(1), cluster_table, &Table::default());
+    let [serving_node, other] = [2, 3].map(|node| ProcessAddr::new(NodeId(node), 0));
+    let expected_active = |daemon| [ProcessAddr::local(0), serving_node, other].map(|addr| table.is_expected_active(daemon, addr));
+    assert_eq!((expected_active(USER), expected_active(Daemon::Gateway)), ([false, true, false], [true; 3]));
+    assert!(table.is_expected(USER, other), "it may have something left to say");
 }

@@ -56,11 +56,11 @@ impl TableServer {
             path: path.into(),
             task: None,
         };
-        server.up();
+        server.listen();
         server
     }
 
-    pub(crate) fn up(&mut self) {
+    pub(crate) fn listen(&mut self) {
         let service = NodeTableServer::new(TableService {
             tables: self.tables.subscribe(),
             stalls: Arc::clone(&self.stalls),
@@ -69,14 +69,14 @@ impl TableServer {
         self.task = Some(spawn(&self.path, Routes::new(service)));
     }
 
-    pub(crate) async fn down(&mut self) {
+    pub(crate) async fn shutdown(&mut self) {
         stop(self.task.take(), &self.path).await;
     }
 
     /// Waits until the reported epochs fulfil a condition.
-    pub(crate) async fn heard(&self, ready: impl Fn(&[(String, u64, u64)]) -> bool) {
+    pub(crate) async fn wait_for_epochs(&self, condition: impl Fn(&[(String, u64, u64)]) -> bool) {
         let mut epochs = self.epochs.subscribe();
-        let wait = epochs.wait_for(|e| ready(e));
+        let wait = epochs.wait_for(|e| condition(e));
         tokio::time::timeout(DEADLINE, wait).await.expect("reported in time").expect("the sender is our own");
     }
 }
@@ -113,34 +113,34 @@ impl NodeTable for TableService {
     }
 }
 
-/// Fake data stream. It answers `AllocIds` with an even owner, and refuses owner 13. Other requests get no answer and are counted in `swallowed`.
-/// A `Read` is answered only if `swallowed` is already above 0.
+/// Fake data stream. It answers `AllocIds` with an even owner, and refuses owner 13. Other requests get no response and are counted in `ignored_count`.
+/// A `Read` is answered only if `ignored_count` is already above 0.
 pub(crate) struct ClusterServer {
-    pub(crate) swallowed: watch::Sender<u32>,
+    pub(crate) ignored_count: watch::Sender<u32>,
     path: PathBuf,
     task: Option<JoinHandle<()>>,
 }
 
 impl ClusterServer {
     pub(crate) fn start(path: &Path) -> Self {
-        let swallowed = watch::channel(0).0;
-        let task = spawn(path, Routes::new(DataServer::new(DataService { swallowed: swallowed.clone() })));
-        Self { swallowed, path: path.into(), task: Some(task) }
+        let ignored_count = watch::channel(0).0;
+        let task = spawn(path, Routes::new(DataServer::new(DataService { ignored_count: ignored_count.clone() })));
+        Self { ignored_count, path: path.into(), task: Some(task) }
     }
 
-    pub(crate) async fn down(&mut self) {
+    pub(crate) async fn shutdown(&mut self) {
         stop(self.task.take(), &self.path).await;
     }
 
-    /// Waits until `count` requests were left without an answer.
-    pub(crate) async fn swallowed(&self, count: u32) {
-        let mut seen = self.swallowed.subscribe();
-        tokio::time::timeout(DEADLINE, seen.wait_for(|n| *n >= count)).await.unwrap().unwrap();
+    /// Waits until `count` requests were left without a response.
+    pub(crate) async fn ignored_count(&self, count: u32) {
+        let mut count_rx = self.ignored_count.subscribe();
+        tokio::time::timeout(DEADLINE, count_rx.wait_for(|n| *n >= count)).await.unwrap().unwrap();
     }
 }
 
 struct DataService {
-    swallowed: watch::Sender<u32>,
+    ignored_count: watch::Sender<u32>,
 }
 
 #[tonic::async_trait]
@@ -150,19 +150,19 @@ impl Data for DataService {
     async fn open(&self, request: Request<Streaming<cluster::Request>>) -> Result<Response<Self::OpenStream>, Status> {
         let mut requests = request.into_inner();
         let (sender, replies) = mpsc::channel(64);
-        let swallowed = self.swallowed.clone();
+        let ignored_count = self.ignored_count.clone();
         tokio::spawn(async move {
             while let Ok(Some(request)) = requests.message().await {
                 let mut reply = cluster::Reply { id: request.id, ..cluster::Reply::default() };
-                let number = match request.op {
+                let owner = match request.op {
                     Some(cluster::request::Op::AllocIds(alloc)) => alloc.owner,
-                    Some(cluster::request::Op::Read(_)) if *swallowed.borrow() > 0 => {
+                    Some(cluster::request::Op::Read(_)) if *ignored_count.borrow() > 0 => {
                         reply.result = Some(cluster::reply::Result::Read(cluster::ReadReply::default()));
                         0
                     }
                     _ => 1,
                 };
-                match number {
+                match owner {
                     0 => {}
                     13 => {
                         let code = cluster::Code::Overloaded.into();
@@ -173,7 +173,7 @@ impl Data for DataService {
                         reply.result = Some(cluster::reply::Result::AllocIds(cluster::AllocIdsReply { lease }));
                     }
                     _ => {
-                        swallowed.send_modify(|n| *n += 1);
+                        ignored_count.send_modify(|n| *n += 1);
                         continue;
                     }
                 }

@@ -2,7 +2,7 @@
 
 use wk_proto::node::v1::State;
 use wk_rpc::table;
-use wk_types::{Bucket, Daemon, Place, Pool};
+use wk_types::{Bucket, Daemon, Pool, ProcessAddr};
 
 use crate::fake::{DEADLINE, TableServer, table as sample};
 
@@ -19,41 +19,41 @@ async fn follows_changes_and_reports_stalls() {
     let server = TableServer::start(&sock, sample(3, &dir.path().join("c.sock")));
     let first = tokio::time::timeout(DEADLINE, watch.changed()).await.unwrap();
     assert_eq!((first.epoch, first.node_id.0), (3, 7));
-    assert!(first.places(USER).into_iter().eq([Place::here(0), Place::here(1)]));
-    let owner = first.owner(USER, Bucket::of("u1")).unwrap();
-    assert!(owner.is_here() && owner.slot() < 2);
-    assert!(first.owner(Daemon::Gateway, Bucket::of("u1")).is_none());
+    assert!(first.addrs(USER).into_iter().eq([ProcessAddr::local(0), ProcessAddr::local(1)]));
+    let owner = first.owner(USER, Bucket::for_key("u1")).unwrap();
+    assert!(owner.is_local() && owner.slot() < 2);
+    assert!(first.owner(Daemon::Gateway, Bucket::for_key("u1")).is_none());
     let row = first.instance(cluster).unwrap();
-    assert!(row.dialable() && row.incarnation == 3);
+    assert!(row.is_dialable() && row.incarnation == 3);
 
     server.tables.send_modify(|t| t.instances[0].set_state(State::Backoff));
     let next = tokio::time::timeout(DEADLINE, watch.changed()).await.unwrap();
-    assert!(!next.instance(cluster).unwrap().dialable());
+    assert!(!next.instance(cluster).unwrap().is_dialable());
 
     watch.report_stall(cluster, 3, DEADLINE).await;
     let stalls = server.stalls.lock().unwrap().clone();
     assert_eq!((stalls.len(), stalls[0].reporter.as_str(), stalls[0].incarnation), (1, "api@0", 3));
 
-    // Without parts, an epoch counts as acknowledged when it arrives. With parts, all must acknowledge it.
-    server.heard(|epochs| epochs.last() == Some(&("api@0".into(), 9, 3))).await;
-    let (one, other) = (watch.part(), watch.part());
+    // Without ackers, an epoch counts as acknowledged when it arrives. With ackers, all must acknowledge it.
+    server.wait_for_epochs(|epochs| epochs.last() == Some(&("api@0".into(), 9, 3))).await;
+    let (one, other) = (watch.epoch_acker(), watch.epoch_acker());
     server.tables.send_modify(|t| t.epoch = 4);
     watch.wait_for(|t| (t.epoch == 4).then_some(())).await;
     one.ack_epoch(4);
     assert_eq!((watch.acked_epoch(), server.epochs.borrow().len()), (Some(0), 1));
     other.ack_epoch(4);
-    server.heard(|epochs| epochs.last() == Some(&("api@0".into(), 9, 4))).await;
+    server.wait_for_epochs(|epochs| epochs.last() == Some(&("api@0".into(), 9, 4))).await;
 }
 
 #[test]
-fn a_move_names_the_buckets_that_change_hands() {
+fn third_slot_moves_about_a_third_of_the_buckets() {
     let mut pb = sample(3, std::path::Path::new("c.sock"));
-    let still = table::Table::from(pb.clone());
-    assert!(Bucket::all().all(|b| !still.moves(USER, b)) && !still.is_moving(USER));
+    let stable = table::Table::from(pb.clone());
+    assert!(Bucket::all().all(|b| !stable.is_bucket_moving(USER, b)) && !stable.is_moving(USER));
     pb.pools[0].next = vec![0, 1, 2];
     pb.pools[0].held = true;
     let moving = table::Table::from(pb);
-    assert!(moving.held(USER));
-    let next = Bucket::all().filter(|b| moving.moves(USER, *b)).count();
-    assert!((250..450).contains(&next), "about a third: {next}");
+    assert!(moving.is_pool_held(USER));
+    let moving_count = Bucket::all().filter(|b| moving.is_bucket_moving(USER, *b)).count();
+    assert!((250..450).contains(&moving_count), "about a third: {moving_count}");
 }

@@ -3,47 +3,53 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use tokio::sync::mpsc;
-use wk_testkit::authority::Authority;
+use wk_testkit::cert_authority::CertAuthority;
 
 use super::*;
 
 const DAY_S: u64 = 24 * 3600;
 const KEYS: [&str; 2] = [include_str!("../../testdata/ec.pkcs8.pem"), include_str!("../../testdata/rsa.pkcs8.pem")];
 
-fn pair(dir: &Path, key: &str, days: [u64; 2]) -> Result<Arc<Pair>, PairError> {
-    let files = Files { certificate: dir.join("chain.pem"), key: dir.join("key.pem") };
-    let chain = Authority::new("root").unwrap().sign(key, days[0] * DAY_S, days[1] * DAY_S).unwrap();
+fn write_pair(dir: &Path, key: &str, days: [u64; 2]) -> Result<Arc<CertPair>, CertError> {
+    let files = CertFiles { certificate: dir.join("chain.pem"), key: dir.join("key.pem") };
+    let chain = CertAuthority::new("root").unwrap().sign(key, days[0] * DAY_S, days[1] * DAY_S).unwrap();
     fs::write(&files.certificate, chain).unwrap();
     fs::write(&files.key, key).unwrap();
-    Pair::read(&files).map(Arc::new)
+    CertPair::read(&files).map(Arc::new)
 }
 
 #[test]
-fn the_better_one_is_used() {
+fn prefers_the_valid_certificate() {
     let dir = tempfile::tempdir().unwrap();
-    let new = |days| pair(dir.path(), KEYS[0], days).unwrap();
+    let new = |days| write_pair(dir.path(), KEYS[0], days).unwrap();
     let old = new([1, 91]);
-    let next = new([60, 150]);
-    let ended = new([1, 30]);
-    let early = new([80, 170]);
-    let refused = || Err(PairError::Damaged("chain.pem".into()));
+    let renewed = new([60, 150]);
+    let expired = new([1, 30]);
+    let not_yet_valid = new([80, 170]);
+    let damaged = || Err(CertError::Damaged("chain.pem".into()));
     let now_s = 70 * DAY_S;
-    // Columns: certificate in use, certificate that was read, expected choice, whether clients are served, and a part of the expected notice.
-    for (used, read, chosen, serves, word) in [
-        (None, Ok(&next), Some(&next), None, ""),
-        (Some(&old), Ok(&next), Some(&next), None, ""),
-        (Some(&old), Ok(&ended), Some(&old), Some(true), "has ended on 1970-01-31, clients refuse it: renew it; still using the previous"),
-        (Some(&old), Ok(&early), Some(&old), Some(true), "begins on 1970-03-22"),
-        (None, Ok(&ended), Some(&ended), Some(false), "has ended"),
-        (Some(&ended), Ok(&early), Some(&early), Some(false), "begins on"),
+    // Columns: certificate in use, certificate that was read, expected choice, whether clients are served, and a part of the expected problem.
+    for (current, loaded, expected, is_serving, needle) in [
+        (None, Ok(&renewed), Some(&renewed), None, ""),
+        (Some(&old), Ok(&renewed), Some(&renewed), None, ""),
+        (
+            Some(&old),
+            Ok(&expired),
+            Some(&old),
+            Some(true),
+            "has ended on 1970-01-31, clients refuse it: renew it; still using the previous",
+        ),
+        (Some(&old), Ok(&not_yet_valid), Some(&old), Some(true), "begins on 1970-03-22"),
+        (None, Ok(&expired), Some(&expired), Some(false), "has ended"),
+        (Some(&expired), Ok(&not_yet_valid), Some(&not_yet_valid), Some(false), "begins on"),
         (Some(&old), Err(()), Some(&old), Some(true), "damaged: copy it again; still using the previous one, which ends on 1970-04-02"),
-        (Some(&ended), Err(()), Some(&ended), Some(false), "damaged"),
+        (Some(&expired), Err(()), Some(&expired), Some(false), "damaged"),
         (None, Err(()), None, Some(false), "damaged"),
     ] {
-        let (got, notice) = choose(used.cloned(), read.map_or_else(|()| refused(), |pair| Ok(Arc::clone(pair))), now_s);
-        assert_eq!(got.as_ref().map(Arc::as_ptr), chosen.map(Arc::as_ptr), "{word}");
-        assert_eq!(notice.as_ref().map(|notice| notice.serves), serves, "{word}");
-        assert!(notice.map(|notice| notice.to_string()).unwrap_or_default().contains(word), "{word}");
+        let (actual, problem) = choose(current.cloned(), loaded.map_or_else(|()| damaged(), |pair| Ok(Arc::clone(pair))), now_s);
+        assert_eq!(actual.as_ref().map(Arc::as_ptr), expected.map(Arc::as_ptr), "{needle}");
+        assert_eq!(problem.as_ref().map(|problem| problem.is_serving), is_serving, "{needle}");
+        assert!(problem.map(|problem| problem.to_string()).unwrap_or_default().contains(needle), "{needle}");
     }
 }
 
@@ -53,12 +59,12 @@ fn now_s() -> u64 {
 
 /// Switches symbolic links as `certbot` and Kubernetes do: the file names stay the same, but the links point to a new folder.
 #[tokio::test(start_paused = true)]
-async fn a_renewal_is_followed_through_links_and_half_of_it_is_not_used() {
+async fn follows_symlink_renewal_and_skips_mismatched_pair() {
     let dir = tempfile::tempdir().unwrap();
     let folder = |name: &str, key: &str| {
         let folder = dir.path().join(name);
         fs::create_dir(&folder).unwrap();
-        pair(&folder, key, [1, 91]).unwrap();
+        write_pair(&folder, key, [1, 91]).unwrap();
         folder
     };
     let old = folder("1", KEYS[0]);
@@ -71,21 +77,21 @@ async fn a_renewal_is_followed_through_links_and_half_of_it_is_not_used() {
     };
     link(&old, "chain.pem");
     link(&old, "key.pem");
-    let certificates = Certificates::open(Files { certificate: live.join("chain.pem"), key: live.join("key.pem") }, now_s());
-    let used = || certificates.0.used.load_full().unwrap();
-    let before = used();
-    let (tell, mut told) = mpsc::channel(8);
-    let follower = certificates.clone();
-    let following = tokio::spawn(async move {
-        follower.follow(now_s, |notice| tell.try_send(notice.map(ToString::to_string)).unwrap()).await;
+    let certificates = Certificates::open(CertFiles { certificate: live.join("chain.pem"), key: live.join("key.pem") }, now_s());
+    let current = || certificates.0.current.load_full().unwrap();
+    let before = current();
+    let (problem_tx, mut problem_rx) = mpsc::channel(8);
+    let watcher = certificates.clone();
+    let watch_task = tokio::spawn(async move {
+        watcher.watch(now_s, |problem| problem_tx.try_send(problem.map(ToString::to_string)).unwrap()).await;
     });
     link(&new, "chain.pem");
-    let said = told.recv().await.unwrap().unwrap();
-    assert!(said.contains("does not match the certificate") && said.contains("still using the previous one"), "{said}");
-    assert!(used().is(&before));
+    let message = problem_rx.recv().await.unwrap().unwrap();
+    assert!(message.contains("does not match the certificate") && message.contains("still using the previous one"), "{message}");
+    assert!(current().is_same(&before));
     link(&new, "key.pem");
-    certificates.read_again();
-    assert_eq!(told.recv().await.unwrap(), None);
-    assert!(!used().is(&before));
-    following.abort();
+    certificates.request_reload();
+    assert_eq!(problem_rx.recv().await.unwrap(), None);
+    assert!(!current().is_same(&before));
+    watch_task.abort();
 }

@@ -4,41 +4,41 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use wk_journal::suspect::{Requests, Suspect, Verdict};
-use wk_journal::trial::{Next, Trial};
-use wk_journal::{Failure, Trouble};
+use wk_journal::batch_sizer::{BatchSizer, NextStep};
+use wk_journal::suspect::{RequestSeqs, Suspect, Verdict};
+use wk_journal::{Failure, FailureKind};
 
-use super::body::{Keeper, Notice, Rules, Unit, can_divide};
+use super::requests::{DeliveryUnit, Notice, Owner, RequestRules, can_split};
 
-/// A list of [`Unit`]s (messages or events) that are sent in order, as many per request as the endpoint accepts. A unit *fails alone* if a request
+/// A list of [`DeliveryUnit`]s (messages or events) that are sent in order, as many per request as the endpoint accepts. A unit *fails alone* if a request
 /// with only this unit fails. Such a unit gets a batch of its own.
 pub(super) struct Batch {
-    units: VecDeque<Unit>,
-    trial: Trial,
+    units: VecDeque<DeliveryUnit>,
+    sizer: BatchSizer,
     /// Number of units in the current request, or in the next one.
-    sent: usize,
+    request_len: usize,
     /// Time of the next request. `None` while a request is in flight.
     resume_at: Option<Instant>,
     /// Set if the only unit of the batch has failed alone.
     suspect: Option<Suspect>,
     /// Number of requests into which the receivers of the first message are divided.
-    pub(super) pieces: usize,
+    pub(super) chunk_count: usize,
     /// Number of units at the front that were just compared with the stored messages.
-    pub(super) refreshed: usize,
+    pub(super) refreshed_len: usize,
 }
 
 impl Batch {
-    pub(super) fn new(units: Vec<Unit>, rules: Rules) -> Self {
+    pub(super) fn new(units: Vec<DeliveryUnit>, rules: RequestRules) -> Self {
         let mut batch = Self {
             units: units.into(),
-            trial: Trial::new(rules.units()),
-            sent: 0,
+            sizer: BatchSizer::new(rules.units_per_request()),
+            request_len: 0,
             resume_at: None,
             suspect: None,
-            pieces: 1,
-            refreshed: 0,
+            chunk_count: 1,
+            refreshed_len: 0,
         };
-        batch.sent = batch.first();
+        batch.request_len = batch.next_request_len();
         batch
     }
 
@@ -61,161 +61,172 @@ impl Batch {
         self.suspect.is_some()
     }
 
-    /// Whether other requests are needed to see if the endpoint accepts anything. Later notices may then be sent first.
-    pub(super) fn needs_others(&self, now: Instant) -> bool {
-        self.suspect.as_ref().is_some_and(|suspect| suspect.needs_others(now))
+    /// Whether probes are needed to see if the endpoint accepts anything. Later notices may then be sent first.
+    pub(super) fn should_probe(&self, now: Instant) -> bool {
+        self.suspect.as_ref().is_some_and(|suspect| suspect.should_probe(now))
     }
 
     pub(super) fn resume_at(&self) -> Option<Instant> {
         self.resume_at
     }
 
-    /// Ends the pause, because the endpoint accepts requests again.
-    pub(super) fn hurry(&mut self, now: Instant) {
+    /// Ends the backoff, because the endpoint accepts requests again.
+    pub(super) fn cancel_backoff(&mut self, now: Instant) {
         self.resume_at = self.resume_at.map(|at| at.min(now));
     }
 
     /// All units of the batch.
-    pub(super) fn into_units(self) -> impl Iterator<Item = Unit> {
+    pub(super) fn into_units(self) -> impl Iterator<Item = DeliveryUnit> {
         self.units.into_iter()
     }
 
     /// Returns the units of the next request.
-    pub(super) fn next(&self) -> Vec<&Unit> {
-        self.units.range(..self.sent).collect()
+    pub(super) fn next_request(&self) -> Vec<&DeliveryUnit> {
+        self.units.range(..self.request_len).collect()
     }
 
     /// Marks the request as in flight.
     pub(super) fn mark_sent(&mut self) {
-        (self.resume_at, self.refreshed) = (None, 0);
+        (self.resume_at, self.refreshed_len) = (None, 0);
     }
 
     /// Sets the time of the next request, after [`Self::mark_sent`].
-    pub(super) fn resume(&mut self, at: Instant) {
+    pub(super) fn schedule_at(&mut self, at: Instant) {
         self.resume_at = Some(at);
     }
 
     /// Removes and returns the units of the next request. Used when there is nothing to send for them.
-    pub(super) fn take_unsent(&mut self) -> Vec<Unit> {
-        let silent = self.units.drain(..self.sent).collect();
-        self.refreshed = self.refreshed.saturating_sub(self.sent);
-        self.sent = self.first();
-        silent
+    pub(super) fn take_unsent(&mut self) -> Vec<DeliveryUnit> {
+        let unsent = self.units.drain(..self.request_len).collect();
+        self.refreshed_len = self.refreshed_len.saturating_sub(self.request_len);
+        self.request_len = self.next_request_len();
+        unsent
     }
 
     /// Uses fewer units for the next request, because it would be too long.
-    pub(super) fn send_fewer(&mut self) {
-        let failure = Failure { trouble: Trouble::TooMuch, reason: String::new(), retry_after: None };
-        self.trial.failed(self.sent, &failure);
-        self.sent = self.first();
+    pub(super) fn shrink_request(&mut self) {
+        let failure = Failure { kind: FailureKind::Overloaded, reason: String::new(), retry_after: None };
+        self.sizer.record_failure(self.request_len, &failure);
+        self.request_len = self.next_request_len();
     }
 
-    /// Handles an accepted request, which took `took`. Returns its units.
-    pub(super) fn taken(&mut self, took: Duration, now: Instant) -> Vec<Unit> {
-        let taken: Vec<Unit> = self.units.drain(..self.sent).collect();
-        self.trial.done(taken.len(), took);
-        self.sent = self.first();
+    /// Handles an accepted request, which took `elapsed`. Returns its units.
+    pub(super) fn on_accepted(&mut self, elapsed: Duration, now: Instant) -> Vec<DeliveryUnit> {
+        let accepted: Vec<DeliveryUnit> = self.units.drain(..self.request_len).collect();
+        self.sizer.record_success(accepted.len(), elapsed);
+        self.request_len = self.next_request_len();
         self.resume_at = Some(now);
-        self.pieces = 1;
-        taken
+        self.chunk_count = 1;
+        accepted
     }
 
     /// Handles a failed request. Returns true if the request had a single unit, so that either this unit or the endpoint is at fault.
-    pub(super) fn failed(&mut self, failure: &Failure, now: Instant) -> bool {
-        let is_long = matches!(failure.trouble, Trouble::TooMuch | Trouble::TooLarge);
-        if is_long && self.sent == 1 && self.units.front().is_some_and(|unit| can_divide(unit, self.pieces)) {
-            (self.pieces, self.resume_at) = (self.pieces * 2, Some(now));
+    pub(super) fn on_failed(&mut self, failure: &Failure, now: Instant) -> bool {
+        let is_oversized = matches!(failure.kind, FailureKind::Overloaded | FailureKind::TooLarge);
+        if is_oversized && self.request_len == 1 && self.units.front().is_some_and(|unit| can_split(unit, self.chunk_count)) {
+            (self.chunk_count, self.resume_at) = (self.chunk_count * 2, Some(now));
             return false;
         }
-        let next = self.trial.failed(self.sent, failure);
-        self.sent = self.first();
-        if let Next::Again(pause) = next {
-            self.resume_at = Some(now + pause);
-            self.suspect.iter_mut().for_each(|suspect| suspect.waits(now + pause));
+        let step = self.sizer.record_failure(self.request_len, failure);
+        self.request_len = self.next_request_len();
+        if let NextStep::RetryAfter(delay) = step {
+            self.resume_at = Some(now + delay);
+            self.suspect.iter_mut().for_each(|suspect| suspect.record_outage(now + delay));
         }
-        next == Next::Alone
+        step == NextStep::FailedAlone
     }
 
     /// Keeps only the first unit, which failed alone, and returns the others.
-    pub(super) fn others(&mut self) -> Vec<Unit> {
-        let others = self.units.split_off(1.min(self.units.len()));
-        self.sent = self.first();
-        others.into()
+    pub(super) fn split_off_rest(&mut self) -> Vec<DeliveryUnit> {
+        let rest = self.units.split_off(1.min(self.units.len()));
+        self.request_len = self.next_request_len();
+        rest.into()
     }
 
     /// Handles a failure of the only unit. Returns the unit and its number of attempts if the unit is at fault.
-    pub(super) fn judge(&mut self, failure: &Failure, requests: Requests, refusals_max: u32, now: Instant) -> Option<(Unit, u32)> {
+    pub(super) fn on_suspect_failed(
+        &mut self,
+        failure: &Failure,
+        request_seqs: RequestSeqs,
+        refusals_max: u32,
+        now: Instant,
+    ) -> Option<(DeliveryUnit, u32)> {
         let suspect = self.suspect.get_or_insert_with(|| Suspect::new(refusals_max, now));
-        match suspect.failed(failure, requests, now) {
-            Verdict::Again(pause) => {
-                self.resume_at = Some(now + pause);
+        match suspect.record_failure(failure, request_seqs, now) {
+            Verdict::RetryAfter(delay) => {
+                self.resume_at = Some(now + delay);
                 None
             }
-            Verdict::AtFault => {
-                let tries = suspect.tries();
-                self.units.pop_front().map(|unit| (unit, tries))
+            Verdict::DeadLetter => {
+                let attempts = suspect.tries();
+                self.units.pop_front().map(|unit| (unit, attempts))
             }
         }
     }
 
-    /// Removes units whose notices were written to the spool before `too_old_ms`.
-    pub(super) fn expired(&mut self, too_old_ms: u64, now: Instant) -> Vec<Unit> {
-        let is_old = |notice: &Notice| matches!(notice.keeper, Keeper::Row((at, _)) if at < too_old_ms);
-        let old = self.units.iter().take_while(|unit| unit.iter().any(is_old)).count();
-        let expired: Vec<Unit> = self.units.drain(..old).collect();
-        if old > 0 {
-            self.trial.gone(old);
-            self.sent = self.first();
+    /// Removes units whose notices were written to the spool before `expiry_cutoff_ms`.
+    pub(super) fn remove_expired(&mut self, expiry_cutoff_ms: u64, now: Instant) -> Vec<DeliveryUnit> {
+        let is_expired = |notice: &Notice| matches!(notice.owner, Owner::Spool((at, _)) if at < expiry_cutoff_ms);
+        let expired_len = self.units.iter().take_while(|unit| unit.iter().any(is_expired)).count();
+        let expired: Vec<DeliveryUnit> = self.units.drain(..expired_len).collect();
+        if expired_len > 0 {
+            self.sizer.record_removed(expired_len);
+            self.request_len = self.next_request_len();
             self.resume_at.get_or_insert(now);
         }
         expired
     }
 
-    fn first(&self) -> usize {
-        self.trial.size().min(self.units.len())
+    fn next_request_len(&self) -> usize {
+        self.sizer.size().min(self.units.len())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use wk_link::Kind;
-    use wk_link::item::{Body as _, Encoder, Online};
+    use wk_link::item::{Body as _, Encoder, OnlineNotice};
     use wk_types::{ConnId, DeviceFlag};
 
     use super::*;
 
-    fn unit(number: u64) -> Unit {
-        let (conn, device_flag) = (ConnId(number), DeviceFlag(0));
-        let event = Online { conn, online: true, device_flag, same_flag: 1, total: 1, behind_ms: 0, uid: "u" };
-        vec![Notice::new(Kind::Online, Encoder::default().encode(&event), Keeper::Row((number, 1)), Rules::Online)]
+    fn online_unit(conn_id: u64) -> DeliveryUnit {
+        let (conn, device_flag) = (ConnId(conn_id), DeviceFlag(0));
+        let event =
+            OnlineNotice { conn, online: true, device_flag, device_conn_count: 1, total_conn_count: 1, last_spooled_ms: 0, uid: "u" };
+        vec![Notice::new(Kind::Online, Encoder::default().encode(&event), Owner::Spool((conn_id, 1)), RequestRules::Online)]
     }
 
-    fn numbers<'a>(units: impl IntoIterator<Item = &'a Unit>) -> Vec<u64> {
-        units.into_iter().map(|unit| Online::decode(&unit[0].body).map_or(0, |event| event.conn.0)).collect()
+    fn conn_ids<'a>(units: impl IntoIterator<Item = &'a DeliveryUnit>) -> Vec<u64> {
+        units.into_iter().map(|unit| OnlineNotice::decode(&unit[0].body).map_or(0, |event| event.conn.0)).collect()
     }
 
     #[test]
-    fn one_that_fails_is_alone_in_the_end() {
-        let refused = Failure { trouble: Trouble::Refused, reason: String::new(), retry_after: None };
+    fn bisection_isolates_the_failing_unit() {
+        let refused = Failure { kind: FailureKind::Refused, reason: String::new(), retry_after: None };
         for bad in 1..=9 {
             let now = Instant::now();
-            let mut batch = Batch::new((1..=9).map(unit).collect(), Rules::Online);
-            let mut taken = Vec::new();
+            let mut batch = Batch::new((1..=9).map(online_unit).collect(), RequestRules::Online);
+            let mut accepted = Vec::new();
             loop {
-                if !numbers(batch.next()).contains(&bad) {
-                    taken.extend(numbers(&batch.taken(Duration::ZERO, now)));
-                } else if batch.failed(&refused, now) {
+                if !conn_ids(batch.next_request()).contains(&bad) {
+                    accepted.extend(conn_ids(&batch.on_accepted(Duration::ZERO, now)));
+                } else if batch.on_failed(&refused, now) {
                     break;
                 }
             }
-            assert_eq!((taken, numbers(&batch.others())), ((1..bad).collect(), (bad + 1..=9).collect()));
-            assert!(batch.judge(&refused, Requests::default(), 3, now).is_none() && batch.is_suspect() && batch.resume_at() == Some(now));
+            assert_eq!((accepted, conn_ids(&batch.split_off_rest())), ((1..bad).collect(), (bad + 1..=9).collect()));
+            assert!(
+                batch.on_suspect_failed(&refused, RequestSeqs::default(), 3, now).is_none()
+                    && batch.is_suspect()
+                    && batch.resume_at() == Some(now)
+            );
         }
     }
 
     #[test]
-    fn what_is_too_old_goes() {
-        let mut batch = Batch::new((1..=4).map(unit).collect(), Rules::Online);
-        assert_eq!((numbers(&batch.expired(3, Instant::now())), numbers(batch.next())), (vec![1, 2], vec![3, 4]));
+    fn expired_units_are_removed() {
+        let mut batch = Batch::new((1..=4).map(online_unit).collect(), RequestRules::Online);
+        assert_eq!((conn_ids(&batch.remove_expired(3, Instant::now())), conn_ids(batch.next_request())), (vec![1, 2], vec![3, 4]));
     }
 }

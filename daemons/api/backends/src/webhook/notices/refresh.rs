@@ -6,38 +6,38 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use wk_business::sending::SYNC_ONCE;
 use wk_link::codec::Reader;
-use wk_link::item::{Body as _, Offline, Receivers};
-use wk_link::record::{Message, Stored};
+use wk_link::item::{Body as _, OfflineNotice, Receivers};
+use wk_link::record::{Message, StoredMessage};
 use wk_proto::cluster::v1 as pb;
 use wk_types::ChannelType;
 use wk_types::channel::{CMD_SUFFIX, internal_id};
 
 /// Age below which a message counts as unread by its offline receivers, so that their read positions need not be looked up.
-pub(super) const UNREAD_FOR: Duration = Duration::from_secs(2);
+pub(super) const UNREAD_WINDOW: Duration = Duration::from_secs(2);
 
 /// What is known about changes at one moment.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Moment {
+pub(super) struct RefreshContext {
     /// Unit: ms since 1970.
     pub now_ms: i64,
     /// Time of the last edit or removal of any message. Unit: ms since 1970.
-    pub changed_ms: i64,
-    /// At most [`UNREAD_FOR`], and at most `webhook.offlineAfter`.
-    pub unread_for: Duration,
+    pub last_change_ms: i64,
+    /// At most [`UNREAD_WINDOW`], and at most `webhook.offlineAfter`.
+    pub unread_window: Duration,
 }
 
 /// Returns what to compare with the stored message before the notice is sent. `None`: the notice is certainly current.
-pub(super) fn copy(body: &[u8], at: Moment) -> Option<pb::MessageCopy> {
-    let Offline { message_seq, timestamp_s, channel_type, channel_id, message, receivers } = Offline::decode(body).ok()?;
+pub(super) fn query_if_stale(body: &[u8], ctx: RefreshContext) -> Option<pb::MessageCopy> {
+    let OfflineNotice { message_seq, timestamp_s, channel_type, channel_id, message, receivers } = OfflineNotice::decode(body).ok()?;
     let stored_ms = timestamp_s.saturating_mul(1_000);
-    let has_waited = u128::from(at.now_ms.abs_diff(stored_ms)) >= at.unread_for.as_millis();
-    if message_seq == 0 || !has_waited && at.changed_ms < stored_ms {
+    let has_waited = u128::from(ctx.now_ms.abs_diff(stored_ms)) >= ctx.unread_window.as_millis();
+    if message_seq == 0 || !has_waited && ctx.last_change_ms < stored_ms {
         return None;
     }
     let is_command = message.flags & SYNC_ONCE != 0 && message.client_seq == 0;
     let receivers = receivers.iter().filter(|_| has_waited).map(str::to_owned).collect();
     Some(pb::MessageCopy {
-        channel: Some(log_of(channel_type, channel_id, message.from_uid, is_command)),
+        channel: Some(resolve_log(channel_type, channel_id, message.from_uid, is_command)),
         seq: message_seq,
         version: 0,
         receivers,
@@ -45,21 +45,23 @@ pub(super) fn copy(body: &[u8], at: Moment) -> Option<pb::MessageCopy> {
 }
 
 /// Returns the log of a message from the channel id in its `msg.offline`. `is_command`: a backend has sent it with `sync_once`.
-pub(crate) fn log_of(kind: ChannelType, named: &str, from_uid: &str, is_command: bool) -> pb::ChannelRef {
+pub(crate) fn resolve_log(kind: ChannelType, channel_id: &str, from_uid: &str, is_command: bool) -> pb::ChannelRef {
     let suffix = if is_command && kind != ChannelType::TEMP { CMD_SUFFIX } else { "" };
-    pb::ChannelRef { id: format!("{}{suffix}", internal_id(kind, named, from_uid)), r#type: kind.0.into() }
+    pb::ChannelRef { id: format!("{}{suffix}", internal_id(kind, channel_id, from_uid)), r#type: kind.0.into() }
 }
 
 /// Returns the notice as it must be sent now. Without receivers, nothing is sent for it. `None`: it stays as it is.
-pub(super) fn refreshed(body: &[u8], current: &pb::Current) -> Option<Bytes> {
-    let old = Offline::decode(body).ok().filter(|_| *current != pb::Current::default())?;
-    let stored = Stored::read(&mut Reader::new(&current.record)).ok().filter(|stored| stored.message.message_id == old.message.message_id);
-    let payload = stored.map_or(old.message.payload, |stored| stored.message.payload);
+pub(super) fn apply_changes(body: &[u8], current: &pb::Current) -> Option<Bytes> {
+    let old = OfflineNotice::decode(body).ok().filter(|_| *current != pb::Current::default())?;
+    let stored_message = StoredMessage::read(&mut Reader::new(&current.record))
+        .ok()
+        .filter(|stored_message| stored_message.message.message_id == old.message.message_id);
+    let payload = stored_message.map_or(old.message.payload, |stored_message| stored_message.message.payload);
     // The readers have the order of the receivers.
     let mut readers = current.readers.iter().peekable();
     let (count, list) =
         Receivers::encode_list(old.receivers.iter().filter(|uid| readers.next_if(|reader| reader == uid).is_none() && !current.deleted));
     let mut new = BytesMut::new();
-    Offline { message: Message { payload, ..old.message }, receivers: Receivers::new(count, &list), ..old }.encode(&mut new);
+    OfflineNotice { message: Message { payload, ..old.message }, receivers: Receivers::new(count, &list), ..old }.encode(&mut new);
     Some(new.freeze())
 }

@@ -6,39 +6,39 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
-use wk_business::config::{self, Types};
-use wk_journal::spool::{Item, Oldest, Place, Row, Unwritten};
+use wk_business::config::{self, ChannelTypeSet};
+use wk_journal::spool::{Item, Row, RowPage, RowPosition, WriteError};
 use wk_link::item::{Encoder, Receivers};
 use wk_link::record::Message;
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::CallError;
 use wk_types::{ChannelType, ConnId, DeviceFlag};
 
-use super::store::Store;
+use super::store::NoticeStore;
 use super::*;
-use crate::webhook::sender::{Post, Sender, SenderError};
-use crate::webhook::tests::settings;
+use crate::webhook::sender::{Sender, SenderError, WebhookRequest};
+use crate::webhook::tests::endpoint_config;
 
 /// A spool in memory.
 #[derive(Default)]
-struct Memory {
-    rows: Mutex<BTreeMap<Place, Vec<Item>>>,
-    last: AtomicU64,
-    fails: AtomicBool,
+struct MemoryStore {
+    rows: Mutex<BTreeMap<RowPosition, Vec<Item>>>,
+    next_row_id: AtomicU64,
+    is_failing: AtomicBool,
     /// Refuses writes, as a full disk does.
-    full: AtomicBool,
-    disk_short: AtomicBool,
+    is_full: AtomicBool,
+    is_disk_low: AtomicBool,
     clocks_differ: AtomicBool,
-    /// The next write is carried out, but its answer is lost.
-    unsure: AtomicBool,
+    /// The next write is carried out, but its response is lost.
+    lose_next_response: AtomicBool,
     /// Age of new rows. Unit: ms.
     age_ms: AtomicU64,
-    dead: Mutex<Vec<serde_json::Value>>,
+    dead_letters: Mutex<Vec<serde_json::Value>>,
 }
 
-impl Memory {
-    fn check(&self) -> Result<(), CallError> {
-        if self.fails.load(Ordering::Relaxed) { Err(CallError::NotSent) } else { Ok(()) }
+impl MemoryStore {
+    fn check_available(&self) -> Result<(), CallError> {
+        if self.is_failing.load(Ordering::Relaxed) { Err(CallError::NotSent) } else { Ok(()) }
     }
 
     fn len(&self) -> usize {
@@ -47,91 +47,91 @@ impl Memory {
 }
 
 #[tonic::async_trait]
-impl Store for Memory {
-    fn changed_ms(&self) -> i64 {
+impl NoticeStore for MemoryStore {
+    fn last_change_ms(&self) -> i64 {
         0
     }
 
-    async fn current(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
-        Ok(vec![pb::Current::default(); copies.len()])
+    async fn current_state(&self, queries: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
+        Ok(vec![pb::Current::default(); queries.len()])
     }
 
-    async fn put(&self, rows: &[&[Item]]) -> Result<Vec<Place>, Unwritten> {
-        let full = || pb::Error { code: pb::Code::DiskFull.into(), ..Default::default() }.into();
-        let checked = self.check().and_then(|()| if self.full.load(Ordering::Relaxed) { Err(full()) } else { Ok(()) });
-        checked.map_err(|err| Unwritten { err, places: Vec::new() })?;
-        let mut places = Vec::new();
+    async fn put(&self, rows: &[&[Item]]) -> Result<Vec<RowPosition>, WriteError> {
+        let disk_full = || pb::Error { code: pb::Code::DiskFull.into(), ..Default::default() }.into();
+        let checked = self.check_available().and_then(|()| if self.is_full.load(Ordering::Relaxed) { Err(disk_full()) } else { Ok(()) });
+        checked.map_err(|err| WriteError { err, positions: Vec::new() })?;
+        let mut positions = Vec::new();
         for row in rows {
             let now = u64::try_from(wk_rpc::clock::unix_ms()).unwrap();
-            let place = (now - self.age_ms.load(Ordering::Relaxed), self.last.fetch_add(1, Ordering::Relaxed));
-            self.rows.lock().insert(place, row.to_vec());
-            places.push(place);
+            let position = (now - self.age_ms.load(Ordering::Relaxed), self.next_row_id.fetch_add(1, Ordering::Relaxed));
+            self.rows.lock().insert(position, row.to_vec());
+            positions.push(position);
         }
-        if self.unsure.swap(false, Ordering::Relaxed) {
-            return Err(Unwritten { err: CallError::UnknownOutcome, places });
+        if self.lose_next_response.swap(false, Ordering::Relaxed) {
+            return Err(WriteError { err: CallError::UnknownOutcome, positions });
         }
-        Ok(places)
+        Ok(positions)
     }
 
-    async fn oldest(&self, after: Option<Place>, limit: u32) -> Result<Oldest, CallError> {
-        self.check()?;
+    async fn read_oldest(&self, after: Option<RowPosition>, limit: u32) -> Result<RowPage, CallError> {
+        self.check_available()?;
         let (rows, limit) = (self.rows.lock(), usize::try_from(limit).unwrap());
-        let row = |(place, items): (&Place, &Vec<Item>)| Row { place: *place, bytes: 1, items: Ok(items.clone()) };
+        let row = |(position, items): (&RowPosition, &Vec<Item>)| Row { position: *position, bytes: 1, items: Ok(items.clone()) };
         let bytes = u64::try_from(rows.len()).unwrap();
-        let next = || rows.iter().filter(|(place, _)| Some(**place) > after);
-        Ok(Oldest {
-            rows: next().take(limit).map(row).collect(),
-            bytes,
-            more: next().count() > limit,
+        let remaining = || rows.iter().filter(|(position, _)| Some(**position) > after);
+        Ok(RowPage {
+            rows: remaining().take(limit).map(row).collect(),
+            total_bytes: bytes,
+            has_more: remaining().count() > limit,
             clocks_differ: self.clocks_differ.load(Ordering::Relaxed),
         })
     }
 
-    async fn remove(&self, places: &[Place]) -> Result<(), CallError> {
-        self.check()?;
-        places.iter().for_each(|place| drop(self.rows.lock().remove(place)));
+    async fn remove(&self, positions: &[RowPosition]) -> Result<(), CallError> {
+        self.check_available()?;
+        positions.iter().for_each(|position| drop(self.rows.lock().remove(position)));
         Ok(())
     }
 
-    fn is_behind(&self, _: u64) {}
+    fn advance_past(&self, _: u64) {}
 
-    fn disk_is_short(&self) -> bool {
-        self.disk_short.load(Ordering::Relaxed)
+    fn is_disk_low(&self) -> bool {
+        self.is_disk_low.load(Ordering::Relaxed)
     }
 
-    async fn put_dead(&self, letters: Vec<pb::DeadLetter>) -> Result<(), CallError> {
-        self.check()?;
-        let body = |letter: pb::DeadLetter| match letter.what {
+    async fn put_dead_letters(&self, dead_letters: Vec<pb::DeadLetter>) -> Result<(), CallError> {
+        self.check_available()?;
+        let body = |dead_letter: pb::DeadLetter| match dead_letter.what {
             Some(pb::dead_letter::What::Body(body)) if body.len() < 3 << 20 => serde_json::from_slice(&body).unwrap(),
             _ => unreachable!("the cluster refuses this letter"),
         };
-        self.dead.lock().extend(letters.into_iter().map(body));
+        self.dead_letters.lock().extend(dead_letters.into_iter().map(body));
         Ok(())
     }
 }
 
 /// A backend that records what it has accepted, unless it is down.
 #[derive(Default)]
-struct Sink {
-    away: AtomicBool,
-    hangs: AtomicBool,
+struct FakeBackend {
+    is_down: AtomicBool,
+    should_hang: AtomicBool,
     /// Bodies with one of these texts are refused.
-    refuses: Mutex<Vec<String>>,
+    refused_patterns: Mutex<Vec<String>>,
     bodies: Mutex<Vec<serde_json::Value>>,
 }
 
 #[tonic::async_trait]
-impl Sender for Sink {
-    async fn send(&self, post: &Post<'_>) -> Result<(), SenderError> {
-        let body = String::from_utf8(post.body.to_vec()).unwrap();
-        if self.hangs.load(Ordering::Relaxed) {
+impl Sender for FakeBackend {
+    async fn send(&self, request: &WebhookRequest<'_>) -> Result<(), SenderError> {
+        let body = String::from_utf8(request.body.to_vec()).unwrap();
+        if self.should_hang.load(Ordering::Relaxed) {
             sleep(Duration::from_secs(30)).await;
-            return Err(SenderError::Late(Duration::from_secs(30)));
+            return Err(SenderError::Timeout(Duration::from_secs(30)));
         }
-        if self.away.load(Ordering::Relaxed) {
+        if self.is_down.load(Ordering::Relaxed) {
             return Err(SenderError::Busy { status: 502, retry_after: None });
         }
-        if self.refuses.lock().iter().any(|text| body.contains(text)) {
+        if self.refused_patterns.lock().iter().any(|text| body.contains(text)) {
             return Err(SenderError::Status(400));
         }
         self.bodies.lock().push(serde_json::from_str(&body).unwrap());
@@ -139,55 +139,65 @@ impl Sender for Sink {
     }
 }
 
-struct Run {
-    store: Arc<Memory>,
-    sink: Arc<Sink>,
-    workers: mpsc::Sender<Held>,
+struct Harness {
+    store: Arc<MemoryStore>,
+    backend: Arc<FakeBackend>,
+    worker_tx: mpsc::Sender<UnsettledNotice>,
     settled: Arc<Mutex<Vec<u64>>>,
     tasks: TaskTracker,
     stop: CancellationToken,
-    process: AbortHandle,
+    task: AbortHandle,
 }
 
-impl Run {
-    fn start(rules: Rules, store: &Arc<Memory>, sink: &Arc<Sink>) -> Self {
-        Self::with(None, rules, store, sink)
+impl Harness {
+    fn start(rules: RequestRules, store: &Arc<MemoryStore>, backend: &Arc<FakeBackend>) -> Self {
+        Self::with_bug(None, rules, store, backend)
     }
 
-    fn with(bug: Option<Bug>, rules: Rules, store: &Arc<Memory>, sink: &Arc<Sink>) -> Self {
-        let (workers, incoming) = mpsc::channel(1_000);
+    fn with_bug(bug: Option<InjectedBug>, rules: RequestRules, store: &Arc<MemoryStore>, backend: &Arc<FakeBackend>) -> Self {
+        let (worker_tx, incoming) = mpsc::channel(1_000);
         let metrics = ApiMetrics::new(&wk_telemetry::Metrics::new());
-        let (store, sink) = (Arc::clone(store), Arc::clone(sink));
-        let endpoint = Endpoint::over(Arc::clone(&sink) as _, settings("a"), metrics.clone());
+        let (store, backend) = (Arc::clone(store), Arc::clone(backend));
+        let endpoint = Endpoint::with_sender(Arc::clone(&backend) as _, endpoint_config("a"), metrics.clone());
         let mut queue = NoticeQueue::new(("event", rules, 3), incoming, Arc::clone(&store) as _, endpoint, metrics);
         queue.bug = bug;
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
-        let process = tasks.spawn(queue.run(stop.clone())).abort_handle();
+        let task = tasks.spawn(queue.run(stop.clone())).abort_handle();
         tasks.close();
-        Self { store, sink, workers, settled: Arc::default(), tasks, stop, process }
+        Self { store, backend, worker_tx, settled: Arc::default(), tasks, stop, task }
     }
 
-    fn tell(&self, kind: Kind, body: Bytes, number: u64) {
+    fn submit(&self, kind: Kind, body: Bytes, id: u64) {
         let settled = Arc::clone(&self.settled);
-        let settle = Box::new(move || settled.lock().push(number));
-        self.workers.try_send(Held { kind, body, from: "worker.user@0".into(), since: Instant::now(), settle }).unwrap();
+        let settle = Box::new(move || settled.lock().push(id));
+        self.worker_tx
+            .try_send(UnsettledNotice { kind, body, worker: "worker.user@0".into(), received_at: Instant::now(), settle })
+            .unwrap();
     }
 
-    fn online(&self, number: u64, behind_ms: u64) {
-        let (conn, device_flag) = (ConnId(number), DeviceFlag(0));
-        let event = Online { conn, online: true, device_flag, same_flag: 1, total: 1, behind_ms, uid: "u" };
-        self.tell(Kind::Online, Encoder::default().encode(&event), number);
+    fn submit_online(&self, id: u64, spooled_until_ms: u64) {
+        let (conn, device_flag) = (ConnId(id), DeviceFlag(0));
+        let event = OnlineNotice {
+            conn,
+            online: true,
+            device_flag,
+            device_conn_count: 1,
+            total_conn_count: 1,
+            last_spooled_ms: spooled_until_ms,
+            uid: "u",
+        };
+        self.submit(Kind::Online, Encoder::default().encode(&event), id);
     }
 
-    fn offline(&self, message_id: i64, client_msg_no: &str) {
-        self.offline_in((ChannelType::PERSON, &["u2"]), message_id, client_msg_no);
+    fn submit_offline(&self, message_id: i64, client_msg_no: &str) {
+        self.submit_offline_to((ChannelType::PERSON, &["u2"]), message_id, client_msg_no);
     }
 
-    fn offline_in(&self, to: (ChannelType, &[&str]), message_id: i64, client_msg_no: &str) {
-        self.tell(Kind::Offline, Self::event(to, message_id, client_msg_no), u64::try_from(message_id).unwrap());
+    fn submit_offline_to(&self, destination: (ChannelType, &[&str]), message_id: i64, client_msg_no: &str) {
+        self.submit(Kind::Offline, Self::offline_body(destination, message_id, client_msg_no), u64::try_from(message_id).unwrap());
     }
 
-    fn event((channel_type, uids): (ChannelType, &[&str]), message_id: i64, client_msg_no: &str) -> Bytes {
+    fn offline_body((channel_type, uids): (ChannelType, &[&str]), message_id: i64, client_msg_no: &str) -> Bytes {
         let (count, list) = Receivers::encode_list(uids.iter().copied());
         let message = Message {
             message_id,
@@ -202,376 +212,384 @@ impl Run {
             payload: b"hi",
         };
         let receivers = Receivers::new(count, &list);
-        let x = Offline { message_seq: 1, timestamp_s: 1, channel_type, channel_id: "u2", message, receivers };
-        Encoder::default().encode(&x)
+        let offline = OfflineNotice { message_seq: 1, timestamp_s: 1, channel_type, channel_id: "u2", message, receivers };
+        Encoder::default().encode(&offline)
     }
 
     /// Numbers of the connections in the events that the backend has accepted, in order.
-    fn heard(&self) -> Vec<u64> {
-        let bodies = self.sink.bodies.lock();
+    fn received_ids(&self) -> Vec<u64> {
+        let bodies = self.backend.bodies.lock();
         let events = bodies.iter().flat_map(|body| body.as_array().unwrap().clone());
         events.map(|event| event.as_str().unwrap().split('-').nth(3).unwrap().parse().unwrap()).collect()
     }
 
-    async fn until(&self, done: impl Fn(&Self) -> bool) {
+    async fn wait_until(&self, condition: impl Fn(&Self) -> bool) {
         let wait = async {
-            while !done(self) {
+            while !condition(self) {
                 sleep(Duration::from_millis(10)).await;
             }
         };
-        timeout(Duration::from_secs(300), wait).await.unwrap_or_else(|_| unreachable!("{:?} {}", self.heard(), self.store.len()));
+        timeout(Duration::from_secs(300), wait).await.unwrap_or_else(|_| unreachable!("{:?} {}", self.received_ids(), self.store.len()));
     }
 
-    async fn end(self) {
+    async fn shutdown(self) {
         self.stop.cancel();
         timeout(Duration::from_secs(60), self.tasks.wait()).await.unwrap();
     }
 }
 
-fn all(upto: u64) -> Vec<u64> {
+fn ids_upto(upto: u64) -> Vec<u64> {
     (1..=upto).collect()
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_the_backend_takes_never_sees_the_spool() {
-    let run = Run::start(Rules::Online, &Arc::default(), &Arc::default());
-    for number in 1..=3 {
-        run.online(number, 0);
-        run.until(|run| run.settled.lock().len() as u64 == number).await;
+async fn accepted_notices_bypass_the_spool() {
+    let harness = Harness::start(RequestRules::Online, &Arc::default(), &Arc::default());
+    for id in 1..=3 {
+        harness.submit_online(id, 0);
+        harness.wait_until(|harness| harness.settled.lock().len() as u64 == id).await;
     }
-    assert_eq!((run.heard(), run.store.last.load(Ordering::Relaxed)), (all(3), 0));
-    run.end().await;
+    assert_eq!((harness.received_ids(), harness.store.next_row_id.load(Ordering::Relaxed)), (ids_upto(3), 0));
+    harness.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_worker_waits_for_a_backend_that_is_away_or_hangs() {
-    for hangs in [false, true] {
-        let (store, sink) = (Arc::default(), Arc::new(Sink::default()));
-        if hangs { &sink.hangs } else { &sink.away }.store(true, Ordering::Relaxed);
-        let run = Run::start(Rules::Online, &store, &sink);
-        for number in 1..=50 {
-            run.online(number, 0);
+async fn notices_are_settled_while_backend_is_down_or_hangs() {
+    for should_hang in [false, true] {
+        let (store, backend) = (Arc::default(), Arc::new(FakeBackend::default()));
+        if should_hang { &backend.should_hang } else { &backend.is_down }.store(true, Ordering::Relaxed);
+        let harness = Harness::start(RequestRules::Online, &store, &backend);
+        for id in 1..=50 {
+            harness.submit_online(id, 0);
             sleep(Duration::from_millis(20)).await;
         }
-        sleep(HELD_MAX).await;
-        assert_eq!(*run.settled.lock(), all(50));
-        assert!(run.heard().is_empty() && run.store.len() > 1);
-        sink.hangs.store(false, Ordering::Relaxed);
-        sink.away.store(false, Ordering::Relaxed);
-        run.online(51, 0);
-        run.until(|run| run.heard().len() >= 51 && run.store.len() == 0).await;
-        assert_eq!(run.heard(), all(51), "in order, once");
-        run.end().await;
+        sleep(SPILL_DELAY).await;
+        assert_eq!(*harness.settled.lock(), ids_upto(50));
+        assert!(harness.received_ids().is_empty() && harness.store.len() > 1);
+        backend.should_hang.store(false, Ordering::Relaxed);
+        backend.is_down.store(false, Ordering::Relaxed);
+        harness.submit_online(51, 0);
+        harness.wait_until(|harness| harness.received_ids().len() >= 51 && harness.store.len() == 0).await;
+        assert_eq!(harness.received_ids(), ids_upto(51), "in order, once");
+        harness.shutdown().await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_next_life_begins_with_what_was_left() {
-    let (store, sink) = (Arc::<Memory>::default(), Arc::new(Sink::default()));
-    sink.away.store(true, Ordering::Relaxed);
-    let run = Run::start(Rules::Online, &store, &sink);
-    run.online(1, 0);
-    run.online(2, 0);
+async fn restarted_queue_sends_spooled_notices_first() {
+    let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
+    backend.is_down.store(true, Ordering::Relaxed);
+    let harness = Harness::start(RequestRules::Online, &store, &backend);
+    harness.submit_online(1, 0);
+    harness.submit_online(2, 0);
     sleep(Duration::from_millis(100)).await;
-    run.end().await;
+    harness.shutdown().await;
     assert!(store.len() > 0);
-    sink.away.store(false, Ordering::Relaxed);
-    let run = Run::start(Rules::Online, &store, &sink);
-    run.online(3, 0);
-    run.until(|run| run.heard().len() == 3).await;
-    assert_eq!(run.heard(), all(3));
-    run.until(|run| run.store.len() == 0).await;
-    run.end().await;
+    backend.is_down.store(false, Ordering::Relaxed);
+    let harness = Harness::start(RequestRules::Online, &store, &backend);
+    harness.submit_online(3, 0);
+    harness.wait_until(|harness| harness.received_ids().len() == 3).await;
+    assert_eq!(harness.received_ids(), ids_upto(3));
+    harness.wait_until(|harness| harness.store.len() == 0).await;
+    harness.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_worker_stored_itself_comes_first() {
-    let (store, sink) = (Arc::<Memory>::default(), Arc::new(Sink::default()));
-    let run = Run::start(Rules::Online, &store, &sink);
-    run.online(1, 0);
-    run.until(|run| run.heard().len() == 1).await;
-    let event = |number| {
-        let online =
-            Online { conn: ConnId(number), online: true, device_flag: DeviceFlag(0), same_flag: 1, total: 1, behind_ms: 0, uid: "u" };
+async fn rows_spooled_by_a_worker_are_sent_first() {
+    let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
+    let harness = Harness::start(RequestRules::Online, &store, &backend);
+    harness.submit_online(1, 0);
+    harness.wait_until(|harness| harness.received_ids().len() == 1).await;
+    let event = |id| {
+        let online = OnlineNotice {
+            conn: ConnId(id),
+            online: true,
+            device_flag: DeviceFlag(0),
+            device_conn_count: 1,
+            total_conn_count: 1,
+            last_spooled_ms: 0,
+            uid: "u",
+        };
         (Kind::Online, Encoder::default().encode(&online))
     };
     store.put(&[&[event(2), event(3)]]).await.unwrap();
-    run.online(4, 7);
-    run.online(5, 0);
-    run.until(|run| run.heard().len() == 5).await;
-    assert_eq!(run.heard(), all(5));
-    run.end().await;
+    harness.submit_online(4, 7);
+    harness.submit_online(5, 0);
+    harness.wait_until(|harness| harness.received_ids().len() == 5).await;
+    assert_eq!(harness.received_ids(), ids_upto(5));
+    harness.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_disk_does_not_keep_the_spool_from_getting_empty() {
-    let (store, sink) = (Arc::<Memory>::default(), Arc::new(Sink::default()));
-    sink.away.store(true, Ordering::Relaxed);
-    let run = Run::start(Rules::Online, &store, &sink);
-    for number in 1..=3 {
-        run.online(number, 0);
-        sleep(HELD_MAX * 2).await;
+async fn spool_drains_while_the_disk_is_full() {
+    let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
+    backend.is_down.store(true, Ordering::Relaxed);
+    let harness = Harness::start(RequestRules::Online, &store, &backend);
+    for id in 1..=3 {
+        harness.submit_online(id, 0);
+        sleep(SPILL_DELAY * 2).await;
     }
     assert!(store.len() > 0);
-    store.full.store(true, Ordering::Relaxed);
-    run.online(4, 0);
-    sleep(HELD_MAX * 2).await;
-    sink.away.store(false, Ordering::Relaxed);
-    run.until(|run| run.heard() == all(4) && run.store.len() == 0).await;
-    run.end().await;
+    store.is_full.store(true, Ordering::Relaxed);
+    harness.submit_online(4, 0);
+    sleep(SPILL_DELAY * 2).await;
+    backend.is_down.store(false, Ordering::Relaxed);
+    harness.wait_until(|harness| harness.received_ids() == ids_upto(4) && harness.store.len() == 0).await;
+    harness.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_spool_that_fails_is_asked_again() {
-    let (store, sink) = (Arc::<Memory>::default(), Arc::new(Sink::default()));
-    store.fails.store(true, Ordering::Relaxed);
-    sink.away.store(true, Ordering::Relaxed);
-    let run = Run::start(Rules::Online, &store, &sink);
-    run.online(1, 0);
+async fn failed_spool_write_is_retried() {
+    let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
+    store.is_failing.store(true, Ordering::Relaxed);
+    backend.is_down.store(true, Ordering::Relaxed);
+    let harness = Harness::start(RequestRules::Online, &store, &backend);
+    harness.submit_online(1, 0);
     sleep(Duration::from_secs(3)).await;
-    assert!(run.settled.lock().is_empty(), "its worker keeps it");
-    store.fails.store(false, Ordering::Relaxed);
-    run.until(|run| run.settled.lock().len() == 1).await;
-    sink.away.store(false, Ordering::Relaxed);
-    run.until(|run| run.heard() == [1] && run.store.len() == 0).await;
-    run.end().await;
+    assert!(harness.settled.lock().is_empty(), "its worker keeps it");
+    store.is_failing.store(false, Ordering::Relaxed);
+    harness.wait_until(|harness| harness.settled.lock().len() == 1).await;
+    backend.is_down.store(false, Ordering::Relaxed);
+    harness.wait_until(|harness| harness.received_ids() == [1] && harness.store.len() == 0).await;
+    harness.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_event_whose_write_had_no_answer_is_not_sent_after_newer_ones() {
-    let (store, sink) = (Arc::<Memory>::default(), Arc::new(Sink::default()));
-    sink.away.store(true, Ordering::Relaxed);
-    store.unsure.store(true, Ordering::Relaxed);
-    let run = Run::start(Rules::Online, &store, &sink);
-    run.online(1, 0);
-    run.until(|run| run.store.len() == 1).await;
-    sink.away.store(false, Ordering::Relaxed);
-    run.until(|run| run.heard() == [1]).await;
-    run.online(2, 0);
+async fn unconfirmed_spool_write_does_not_reorder_events() {
+    let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
+    backend.is_down.store(true, Ordering::Relaxed);
+    store.lose_next_response.store(true, Ordering::Relaxed);
+    let harness = Harness::start(RequestRules::Online, &store, &backend);
+    harness.submit_online(1, 0);
+    harness.wait_until(|harness| harness.store.len() == 1).await;
+    backend.is_down.store(false, Ordering::Relaxed);
+    harness.wait_until(|harness| harness.received_ids() == [1]).await;
+    harness.submit_online(2, 0);
     sleep(Duration::from_secs(120)).await;
-    assert_eq!((run.heard(), run.store.len()), (all(2), 0));
-    run.end().await;
+    assert_eq!((harness.received_ids(), harness.store.len()), (ids_upto(2), 0));
+    harness.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn events_that_an_endpoint_does_not_want_need_no_place_in_the_spool() {
-    let rules = Rules::Offline { compress_above: usize::MAX, node: NodeId(1), types: Types::of(&[2]), batch: None };
-    let (store, sink) = (Arc::<Memory>::default(), Arc::new(Sink::default()));
-    sink.away.store(true, Ordering::Relaxed);
-    let run = Run::start(rules, &store, &sink);
-    (1..=3).for_each(|id| run.offline_in((ChannelType::GROUP, &["u2"]), id, ""));
-    run.until(|run| run.settled.lock().len() == 3).await;
-    let rows = store.last.load(Ordering::Relaxed);
-    run.offline(4, "");
-    run.until(|run| run.settled.lock().len() == 4).await;
-    assert_eq!(store.last.load(Ordering::Relaxed), rows);
-    run.end().await;
+async fn unsubscribed_events_are_not_spooled() {
+    let rules = RequestRules::Offline { compress_above: usize::MAX, node: NodeId(1), types: ChannelTypeSet::new(&[2]), batch: None };
+    let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
+    backend.is_down.store(true, Ordering::Relaxed);
+    let harness = Harness::start(rules, &store, &backend);
+    (1..=3).for_each(|id| harness.submit_offline_to((ChannelType::GROUP, &["u2"]), id, ""));
+    harness.wait_until(|harness| harness.settled.lock().len() == 3).await;
+    let rows = store.next_row_id.load(Ordering::Relaxed);
+    harness.submit_offline(4, "");
+    harness.wait_until(|harness| harness.settled.lock().len() == 4).await;
+    assert_eq!(store.next_row_id.load(Ordering::Relaxed), rows);
+    harness.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_dead_letter_of_a_message_with_many_receivers_is_divided() {
-    let rules = Rules::Offline { compress_above: usize::MAX, node: NodeId(1), types: Types::ALL, batch: None };
-    let (store, sink) = (Arc::<Memory>::default(), Arc::new(Sink::default()));
-    *sink.refuses.lock() = vec!["\"client_msg_no\":\"bad\"".into()];
-    let run = Run::start(rules, &store, &sink);
-    let uids: Vec<String> = (0..100_000).map(|number| format!("a-user-with-a-long-name-{number:010}")).collect();
-    run.offline_in((ChannelType::GROUP, &uids.iter().map(String::as_str).collect::<Vec<_>>()), 1, "bad");
+async fn dead_letter_with_many_receivers_is_split() {
+    let rules = RequestRules::Offline { compress_above: usize::MAX, node: NodeId(1), types: ChannelTypeSet::ALL, batch: None };
+    let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
+    *backend.refused_patterns.lock() = vec!["\"client_msg_no\":\"bad\"".into()];
+    let harness = Harness::start(rules, &store, &backend);
+    let uids: Vec<String> = (0..100_000).map(|id| format!("a-user-with-a-long-name-{id:010}")).collect();
+    harness.submit_offline_to((ChannelType::GROUP, &uids.iter().map(String::as_str).collect::<Vec<_>>()), 1, "bad");
     for id in 2..100 {
-        run.offline(id, "good");
+        harness.submit_offline(id, "good");
         sleep(Duration::from_secs(5)).await;
     }
-    let receivers: Vec<usize> = store.dead.lock().iter().map(|body| body["to_uids"].as_array().unwrap().len()).collect();
+    let receivers: Vec<usize> = store.dead_letters.lock().iter().map(|body| body["to_uids"].as_array().unwrap().len()).collect();
     assert_eq!(receivers, [50_000; 2]);
-    run.end().await;
+    harness.shutdown().await;
 }
 
 /// An event that the backend refuses forever becomes a dead letter, and all newer ones arrive.
 #[tokio::test(start_paused = true)]
-async fn an_event_that_is_refused_does_not_hold_up_newer_ones() {
-    let (store, sink) = (Arc::<Memory>::default(), Arc::new(Sink::default()));
-    *sink.refuses.lock() = vec!["-1-3-1-1".into(), "-1-4-1-1".into()];
-    let run = Run::start(Rules::Online, &store, &sink);
-    for number in 1..=12 {
-        run.online(number, 0);
+async fn refused_event_does_not_block_newer_events() {
+    let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
+    *backend.refused_patterns.lock() = vec!["-1-3-1-1".into(), "-1-4-1-1".into()];
+    let harness = Harness::start(RequestRules::Online, &store, &backend);
+    for id in 1..=12 {
+        harness.submit_online(id, 0);
     }
-    run.until(|run| run.heard().len() == 10).await;
+    harness.wait_until(|harness| harness.received_ids().len() == 10).await;
     // Refusals count only if others are accepted between them.
     let mut last = 12;
-    while run.store.dead.lock().len() < 2 {
+    while harness.store.dead_letters.lock().len() < 2 {
         last += 1;
-        run.online(last, 0);
+        harness.submit_online(last, 0);
         sleep(Duration::from_secs(5)).await;
     }
     assert!(last < 40, "{last}");
-    run.until(|run| run.heard().len() as u64 == last - 2 && run.store.len() == 0).await;
-    let dead: Vec<String> = store.dead.lock().iter().map(|body| body[0].as_str().unwrap().to_owned()).collect();
-    assert_eq!(dead, ["u-0-1-3-1-1", "u-0-1-4-1-1"]);
-    assert_eq!(run.settled.lock().len() as u64, last);
+    harness.wait_until(|harness| harness.received_ids().len() as u64 == last - 2 && harness.store.len() == 0).await;
+    let dead_letters: Vec<String> = store.dead_letters.lock().iter().map(|body| body[0].as_str().unwrap().to_owned()).collect();
+    assert_eq!(dead_letters, ["u-0-1-3-1-1", "u-0-1-4-1-1"]);
+    assert_eq!(harness.settled.lock().len() as u64, last);
     // While the backend refuses everything, no event is given up.
-    sink.refuses.lock().push("u-".into());
-    (last + 1..=last + 3).for_each(|number| run.online(number, 0));
+    backend.refused_patterns.lock().push("u-".into());
+    (last + 1..=last + 3).for_each(|id| harness.submit_online(id, 0));
     sleep(Duration::from_secs(3_600)).await;
-    assert_eq!((store.dead.lock().len(), run.settled.lock().len() as u64), (2, last + 3));
-    sink.refuses.lock().clear();
-    run.until(|run| run.heard().len() as u64 == last + 1 && run.store.len() == 0).await;
-    let mut heard = run.heard();
-    heard.sort_unstable();
-    assert_eq!(heard, (1..=last + 3).filter(|number| ![3, 4].contains(number)).collect::<Vec<u64>>());
-    run.end().await;
+    assert_eq!((store.dead_letters.lock().len(), harness.settled.lock().len() as u64), (2, last + 3));
+    backend.refused_patterns.lock().clear();
+    harness.wait_until(|harness| harness.received_ids().len() as u64 == last + 1 && harness.store.len() == 0).await;
+    let mut received = harness.received_ids();
+    received.sort_unstable();
+    assert_eq!(received, (1..=last + 3).filter(|id| ![3, 4].contains(id)).collect::<Vec<u64>>());
+    harness.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn refused_offline_notices_leave_the_way_to_others() {
-    let (store, sink) = (Arc::<Memory>::default(), Arc::new(Sink::default()));
-    *sink.refuses.lock() = vec!["\"client_msg_no\":\"bad\"".into()];
+async fn refused_offline_notices_do_not_block_others() {
+    let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
+    *backend.refused_patterns.lock() = vec!["\"client_msg_no\":\"bad\"".into()];
     for batch in [None, Some(50)] {
-        let rules = Rules::Offline { compress_above: usize::MAX, node: NodeId(1), types: Types::ALL, batch };
-        let run = Run::start(rules, &store, &sink);
-        (1..=30).for_each(|id| run.offline(id, "bad"));
-        (151..=160).for_each(|id| run.offline(id, "good"));
+        let rules = RequestRules::Offline { compress_above: usize::MAX, node: NodeId(1), types: ChannelTypeSet::ALL, batch };
+        let harness = Harness::start(rules, &store, &backend);
+        (1..=30).for_each(|id| harness.submit_offline(id, "bad"));
+        (151..=160).for_each(|id| harness.submit_offline(id, "good"));
         sleep(Duration::from_secs(60)).await;
-        let bodies = std::mem::take(&mut *sink.bodies.lock());
-        let told: usize = bodies.iter().map(|body| body.as_array().map_or(1, Vec::len)).sum();
-        assert_eq!((told, bodies[0].is_array()), (10, batch.is_some()));
+        let bodies = std::mem::take(&mut *backend.bodies.lock());
+        let delivered: usize = bodies.iter().map(|body| body.as_array().map_or(1, Vec::len)).sum();
+        assert_eq!((delivered, bodies[0].is_array()), (10, batch.is_some()));
         // Each event is given up when others were accepted between its refusals.
         for id in 161..1_000 {
-            run.offline(id, "good");
+            harness.submit_offline(id, "good");
             sleep(Duration::from_secs(5)).await;
         }
-        assert_eq!((run.store.dead.lock().len(), run.store.len()), (30, 0));
-        store.dead.lock().clear();
-        sink.bodies.lock().clear();
-        run.end().await;
+        assert_eq!((harness.store.dead_letters.lock().len(), harness.store.len()), (30, 0));
+        store.dead_letters.lock().clear();
+        backend.bodies.lock().clear();
+        harness.shutdown().await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_channel_with_many_refused_events_does_not_delay_others() {
-    let rules = Rules::Offline { compress_above: usize::MAX, node: NodeId(1), types: Types::ALL, batch: None };
-    let (store, sink) = (Arc::<Memory>::default(), Arc::new(Sink::default()));
-    *sink.refuses.lock() = vec!["\"client_msg_no\":\"bad\"".into()];
-    let run = Run::start(rules, &store, &sink);
-    let mut late = Vec::new();
+    let rules = RequestRules::Offline { compress_above: usize::MAX, node: NodeId(1), types: ChannelTypeSet::ALL, batch: None };
+    let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
+    *backend.refused_patterns.lock() = vec!["\"client_msg_no\":\"bad\"".into()];
+    let harness = Harness::start(rules, &store, &backend);
+    let mut backlogs = Vec::new();
     for second in 1..=400 {
-        run.offline_in((ChannelType::GROUP, &["u2"]), second, "bad");
+        harness.submit_offline_to((ChannelType::GROUP, &["u2"]), second, "bad");
         if second % 10 == 0 {
-            run.offline(1_000 + second, "good");
-            late.push(usize::try_from(second / 10).unwrap() - sink.bodies.lock().len());
+            harness.submit_offline(1_000 + second, "good");
+            backlogs.push(usize::try_from(second / 10).unwrap() - backend.bodies.lock().len());
         }
         sleep(Duration::from_secs(1)).await;
     }
-    assert!(late.iter().all(|late| *late <= 5), "{late:?}");
-    run.end().await;
+    assert!(backlogs.iter().all(|backlogs| *backlogs <= 5), "{backlogs:?}");
+    harness.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_spool_is_read_past_the_rows_of_a_refused_channel() {
-    let rules = Rules::Offline { compress_above: usize::MAX, node: NodeId(1), types: Types::ALL, batch: None };
-    let (store, sink) = (Arc::<Memory>::default(), Arc::new(Sink::default()));
-    *sink.refuses.lock() = vec!["\"client_msg_no\":\"bad\"".into()];
+    let rules = RequestRules::Offline { compress_above: usize::MAX, node: NodeId(1), types: ChannelTypeSet::ALL, batch: None };
+    let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
+    *backend.refused_patterns.lock() = vec!["\"client_msg_no\":\"bad\"".into()];
     for id in 0..=1_100 {
         let (channel_type, text) = if id % 1_100 == 0 { (ChannelType::PERSON, "good") } else { (ChannelType::GROUP, "bad") };
-        store.put(&[&[(Kind::Offline, Run::event((channel_type, &["u2"]), id + 1, text))]]).await.unwrap();
+        store.put(&[&[(Kind::Offline, Harness::offline_body((channel_type, &["u2"]), id + 1, text))]]).await.unwrap();
     }
-    let run = Run::start(rules, &store, &sink);
+    let harness = Harness::start(rules, &store, &backend);
     sleep(Duration::from_secs(60)).await;
-    assert_eq!(sink.bodies.lock().len(), 2);
-    run.end().await;
+    assert_eq!(backend.bodies.lock().len(), 2);
+    harness.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_notice_is_settled_when_every_endpoint_has_it() {
-    let endpoints = vec![settings("a"), config::Endpoint { online: false, ..settings("b") }, settings("c")];
-    let (notices, queues) = open(&Config { endpoints, ..Config::default() });
-    assert_eq!((notices.offline.len(), notices.online.len()), (3, 2));
-    let there: Vec<bool> = queues.online.iter().map(Option::is_some).collect();
-    assert_eq!(there, [true, false, true]);
+async fn opens_one_queue_per_subscribed_event() {
+    let endpoints =
+        vec![endpoint_config("a"), config::Endpoint { wants_online_status: false, ..endpoint_config("b") }, endpoint_config("c")];
+    let (router, queues) = open(&Config { endpoints, ..Config::default() });
+    assert_eq!((router.offline.len(), router.online.len()), (3, 2));
+    let has_queue: Vec<bool> = queues.online.iter().map(Option::is_some).collect();
+    assert_eq!(has_queue, [true, false, true]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn offline_notices_wait_in_the_spool_and_come_in_order() {
-    let rules = Rules::Offline { compress_above: usize::MAX, node: NodeId(1), types: Types::ALL, batch: None };
-    let (store, sink) = (Arc::default(), Arc::new(Sink::default()));
-    sink.away.store(true, Ordering::Relaxed);
-    let run = Run::start(rules, &store, &sink);
-    (1..=300).for_each(|message_id| run.offline(message_id, ""));
-    run.until(|run| run.settled.lock().len() == 300).await;
-    sink.away.store(false, Ordering::Relaxed);
-    run.until(|run| run.sink.bodies.lock().len() >= 300 && run.store.len() == 0).await;
-    let ids: Vec<i64> = sink.bodies.lock().iter().map(|body| body["message_id"].as_i64().unwrap()).collect();
+async fn spooled_offline_notices_arrive_in_order() {
+    let rules = RequestRules::Offline { compress_above: usize::MAX, node: NodeId(1), types: ChannelTypeSet::ALL, batch: None };
+    let (store, backend) = (Arc::default(), Arc::new(FakeBackend::default()));
+    backend.is_down.store(true, Ordering::Relaxed);
+    let harness = Harness::start(rules, &store, &backend);
+    (1..=300).for_each(|message_id| harness.submit_offline(message_id, ""));
+    harness.wait_until(|harness| harness.settled.lock().len() == 300).await;
+    backend.is_down.store(false, Ordering::Relaxed);
+    harness.wait_until(|harness| harness.backend.bodies.lock().len() >= 300 && harness.store.len() == 0).await;
+    let ids: Vec<i64> = backend.bodies.lock().iter().map(|body| body["message_id"].as_i64().unwrap()).collect();
     assert_eq!(ids, (1..=300).collect::<Vec<i64>>(), "the notices of a channel arrive in order");
-    run.end().await;
+    harness.shutdown().await;
 }
 
 /// Returns the notices that the backend never gets if the api dies after this time. The next process gets unsettled notices from the worker.
-async fn missed(bug: Option<Bug>, dies_after: Duration) -> Vec<u64> {
-    let (store, sink) = (Arc::<Memory>::default(), Arc::new(Sink::default()));
-    sink.away.store(true, Ordering::Relaxed);
-    let run = Run::with(bug, Rules::Online, &store, &sink);
-    let told = async {
-        for number in 1..=10 {
-            run.online(number, 0);
+async fn lost_after_crash(injected_bug: Option<InjectedBug>, crash_after: Duration) -> Vec<u64> {
+    let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
+    backend.is_down.store(true, Ordering::Relaxed);
+    let harness = Harness::with_bug(injected_bug, RequestRules::Online, &store, &backend);
+    let submit_all = async {
+        for id in 1..=10 {
+            harness.submit_online(id, 0);
             sleep(Duration::from_millis(40)).await;
         }
     };
-    drop(timeout(dies_after, told).await);
-    run.process.abort();
-    run.tasks.wait().await;
-    let settled = run.settled.lock().clone();
-    sink.away.store(false, Ordering::Relaxed);
-    let next = Run::with(bug, Rules::Online, &store, &sink);
-    all(10).into_iter().filter(|number| !settled.contains(number)).for_each(|number| next.online(number, 0));
+    drop(timeout(crash_after, submit_all).await);
+    harness.task.abort();
+    harness.tasks.wait().await;
+    let settled = harness.settled.lock().clone();
+    backend.is_down.store(false, Ordering::Relaxed);
+    let restarted = Harness::with_bug(injected_bug, RequestRules::Online, &store, &backend);
+    ids_upto(10).into_iter().filter(|id| !settled.contains(id)).for_each(|id| restarted.submit_online(id, 0));
     sleep(Duration::from_secs(120)).await;
-    let heard = next.heard();
-    next.end().await;
-    all(10).into_iter().filter(|number| !heard.contains(number)).collect()
+    let received = restarted.received_ids();
+    restarted.shutdown().await;
+    ids_upto(10).into_iter().filter(|id| !received.contains(id)).collect()
 }
 
 #[tokio::test(start_paused = true)]
-async fn whenever_the_api_dies_the_backend_hears_of_all() {
-    let (mut found, moments) = (0, (0..60).map(|n| Duration::from_millis(n * 10)));
-    for dies_after in moments {
-        assert_eq!(missed(None, dies_after).await, [0_u64; 0], "{dies_after:?}");
-        found += usize::from(!missed(Some(Bug::EarlyNotice), dies_after).await.is_empty());
+async fn no_notice_is_lost_at_any_crash_point() {
+    let (mut detected, crash_times) = (0, (0..60).map(|n| Duration::from_millis(n * 10)));
+    for crash_after in crash_times {
+        assert_eq!(lost_after_crash(None, crash_after).await, [0_u64; 0], "{crash_after:?}");
+        detected += usize::from(!lost_after_crash(Some(InjectedBug::EarlyNotice), crash_after).await.is_empty());
     }
-    assert!(found > 10, "the injected bug was detected only {found} times");
+    assert!(detected > 10, "the injected bug was detected only {detected} times");
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_oldest_notices_go_while_a_disk_is_short_but_no_fresh_ones() {
-    for (age_ms, is_cut) in [(0, false), (61_000, true)] {
-        let (store, sink) = (Arc::<Memory>::default(), Arc::new(Sink::default()));
+async fn low_disk_evicts_old_notices_but_not_recent_ones() {
+    for (age_ms, is_evicted) in [(0, false), (61_000, true)] {
+        let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
         store.age_ms.store(age_ms, Ordering::Relaxed);
-        sink.away.store(true, Ordering::Relaxed);
-        let run = Run::start(Rules::Online, &store, &sink);
-        for number in 1..=100 {
-            run.online(number, 0);
-            sleep(HELD_MAX * 2).await;
+        backend.is_down.store(true, Ordering::Relaxed);
+        let harness = Harness::start(RequestRules::Online, &store, &backend);
+        for id in 1..=100 {
+            harness.submit_online(id, 0);
+            sleep(SPILL_DELAY * 2).await;
         }
         let waiting = store.len();
-        store.disk_short.store(true, Ordering::Relaxed);
+        store.is_disk_low.store(true, Ordering::Relaxed);
         sleep(Duration::from_secs(65)).await;
-        store.disk_short.store(false, Ordering::Relaxed);
-        let left = store.len();
-        assert!((left < waiting) == is_cut && left > waiting / 2, "{left} of {waiting}");
-        sink.away.store(false, Ordering::Relaxed);
-        run.until(|run| run.store.len() == 0 && run.heard().last() == Some(&100)).await;
-        assert!(run.heard().is_sorted() && run.heard().len() > 50);
-        run.end().await;
+        store.is_disk_low.store(false, Ordering::Relaxed);
+        let remaining = store.len();
+        assert!((remaining < waiting) == is_evicted && remaining > waiting / 2, "{remaining} of {waiting}");
+        backend.is_down.store(false, Ordering::Relaxed);
+        harness.wait_until(|harness| harness.store.len() == 0 && harness.received_ids().last() == Some(&100)).await;
+        assert!(harness.received_ids().is_sorted() && harness.received_ids().len() > 50);
+        harness.shutdown().await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn no_notice_expires_while_clocks_differ() {
     for clocks_differ in [false, true] {
-        let (store, sink) = (Arc::<Memory>::default(), Arc::new(Sink::default()));
+        let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
         store.age_ms.store(25 * 3_600_000, Ordering::Relaxed);
         store.clocks_differ.store(clocks_differ, Ordering::Relaxed);
-        sink.away.store(true, Ordering::Relaxed);
-        let run = Run::start(Rules::Online, &store, &sink);
-        run.online(1, 0);
+        backend.is_down.store(true, Ordering::Relaxed);
+        let harness = Harness::start(RequestRules::Online, &store, &backend);
+        harness.submit_online(1, 0);
         sleep(Duration::from_secs(200)).await;
         assert_eq!(store.len(), usize::from(clocks_differ));
-        run.end().await;
+        harness.shutdown().await;
     }
 }

@@ -11,7 +11,7 @@ use wk_rpc::{ServeOptions, Table, serve};
 
 use super::*;
 
-type Tables = watch::Sender<Arc<Table>>;
+type TableSender = watch::Sender<Arc<Table>>;
 
 /// Two user workers in `dir`, of which only those in `slots` own users.
 fn table(dir: &Path, epoch: u64, slots: &[u32]) -> Arc<Table> {
@@ -28,24 +28,24 @@ fn table(dir: &Path, epoch: u64, slots: &[u32]) -> Arc<Table> {
 }
 
 /// A user worker that refuses users that another worker owns, as the real one does.
-struct Worker {
-    me: InstanceName,
-    tables: Arc<Tables>,
+struct FakeUserWorker {
+    name: InstanceName,
+    table_tx: Arc<TableSender>,
     /// Table that takes effect during the first request, so that users move to other workers.
-    moves: Mutex<Option<Arc<Table>>>,
+    next_table: Mutex<Option<Arc<Table>>>,
 }
 
 #[tonic::async_trait]
-impl UserAdmin for Worker {
+impl UserAdmin for FakeUserWorker {
     async fn online(&self, request: Request<pb::OnlineRequest>) -> Result<Response<pb::OnlineReply>, Status> {
-        if let Some(table) = self.moves.lock().take() {
-            self.tables.send_replace(table);
+        if let Some(table) = self.next_table.lock().take() {
+            self.table_tx.send_replace(table);
         }
-        let (table, uids) = (self.tables.borrow().clone(), request.into_inner().uids);
-        if uids.iter().any(|uid| table.owner(self.me.daemon, Bucket::of(uid)) != Some(self.me.place())) {
+        let (table, uids) = (self.table_tx.borrow().clone(), request.into_inner().uids);
+        if uids.iter().any(|uid| table.owner(self.name.daemon, Bucket::for_key(uid)) != Some(self.name.process_addr())) {
             return Err(with_code(Code::Fenced, "another worker owns this key"));
         }
-        let conn = |uid| pb::OnlineConn { uid, conn: u64::from(self.me.slot), ..pb::OnlineConn::default() };
+        let conn = |uid| pb::OnlineConn { uid, conn: u64::from(self.name.slot), ..pb::OnlineConn::default() };
         Ok(Response::new(pb::OnlineReply { conns: uids.into_iter().map(conn).collect() }))
     }
 
@@ -75,45 +75,45 @@ impl UserAdmin for Worker {
 }
 
 #[tokio::test]
-async fn very_many_users_are_asked_for_in_parts() {
+async fn large_online_query_is_split_into_chunks() {
     let dir = tempfile::tempdir().expect("a folder");
-    let tables = Arc::new(Tables::new(table(dir.path(), 1, &[0])));
-    let me = InstanceName { daemon: Daemon::Worker(Pool::User), slot: 0 };
-    let worker = Worker { me, tables: Arc::clone(&tables), moves: Mutex::default() };
+    let table_tx = Arc::new(TableSender::new(table(dir.path(), 1, &[0])));
+    let name = InstanceName { daemon: Daemon::Worker(Pool::User), slot: 0 };
+    let worker = FakeUserWorker { name, table_tx: Arc::clone(&table_tx), next_table: Mutex::default() };
     let listener = UnixListener::bind(dir.path().join("0.sock")).expect("a socket");
     // The server has tonic's default limit of 4 MiB for a request.
     tokio::spawn(serve(listener, Routes::new(UserAdminServer::new(worker)), ServeOptions::default(), std::future::pending()));
     let retries = IntCounter::new("retries", "of the test").expect("a counter");
-    let owners = Owners::new(TableWatch::from_channel(tables.subscribe()), retries);
+    let owners = Owners::new(TableWatch::from_channel(table_tx.subscribe()), retries);
     let uids: Vec<String> = (0..100_000).map(|n| format!("{n:0>64}")).collect();
-    let conns = owners.online(uids.clone()).await.expect("the owner answers");
+    let conns = owners.online_conns(uids.clone()).await.expect("the owner answers");
     assert!(conns.into_iter().map(|conn| conn.uid).eq(uids), "each user once, in order");
 }
 
 #[tokio::test]
-async fn users_of_a_share_that_moves_are_asked_of_their_new_owners() {
+async fn online_query_retries_moved_users_at_new_owners() {
     let dir = tempfile::tempdir().expect("a folder");
-    let tables = Arc::new(Tables::new(table(dir.path(), 1, &[0])));
+    let table_tx = Arc::new(TableSender::new(table(dir.path(), 1, &[0])));
     for slot in [0, 1] {
-        let me = InstanceName { daemon: Daemon::Worker(Pool::User), slot };
-        let moves = Mutex::new((slot == 0).then(|| table(dir.path(), 2, &[0, 1])));
-        let worker = Worker { me, tables: Arc::clone(&tables), moves };
+        let name = InstanceName { daemon: Daemon::Worker(Pool::User), slot };
+        let next_table = Mutex::new((slot == 0).then(|| table(dir.path(), 2, &[0, 1])));
+        let worker = FakeUserWorker { name, table_tx: Arc::clone(&table_tx), next_table };
         let listener = UnixListener::bind(dir.path().join(format!("{slot}.sock"))).expect("a socket");
         let routes = Routes::new(UserAdminServer::new(worker));
         tokio::spawn(serve(listener, routes, ServeOptions::default(), std::future::pending()));
     }
     let retries = IntCounter::new("retries", "of the test").expect("a counter");
-    let owners = Owners::new(TableWatch::from_channel(tables.subscribe()), retries.clone());
+    let owners = Owners::new(TableWatch::from_channel(table_tx.subscribe()), retries.clone());
     let uids: Vec<String> = (0..100).map(|n| format!("u{n}")).collect();
-    let conns = owners.online(uids.clone()).await.expect("every owner answers");
+    let conns = owners.online_conns(uids.clone()).await.expect("every owner answers");
     let mut found: Vec<_> = conns.iter().map(|conn| (conn.uid.clone(), conn.conn)).collect();
     let mut expected: Vec<_> =
-        uids.iter().map(|uid| (uid.clone(), u64::from(wk_types::owner_slot(Bucket::of(uid), &[0, 1]).expect("two slots")))).collect();
+        uids.iter().map(|uid| (uid.clone(), u64::from(wk_types::owner_slot(Bucket::for_key(uid), &[0, 1]).expect("two slots")))).collect();
     found.sort_unstable();
     expected.sort_unstable();
     assert_eq!(found, expected, "each user once, from its owner");
     assert_eq!(retries.get(), 1, "one more round, not one for each pause until the deadline");
     let logins = owners.logins(pb::LoginsRequest::default()).await;
-    let silent = [0, 1].map(|slot| InstanceName { daemon: Daemon::Worker(Pool::User), slot });
-    assert_eq!(logins, (vec![], silent.to_vec()), "workers without an answer are named");
+    let unresponsive = [0, 1].map(|slot| InstanceName { daemon: Daemon::Worker(Pool::User), slot });
+    assert_eq!(logins, (vec![], unresponsive.to_vec()), "workers without an answer are named");
 }

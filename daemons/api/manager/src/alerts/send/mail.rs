@@ -14,91 +14,93 @@ use reqwest::Url;
 use wk_config::AlertReceiver;
 
 use super::super::message::AlertMessage;
-use crate::limits::ALERT_MAIL_STEP;
+use crate::limits::ALERT_SMTP_TIMEOUT;
 
 /// Port for mail that begins without TLS and changes to TLS.
-const STARTTLS: u16 = 587;
+const STARTTLS_PORT: u16 = 587;
 /// Port for mail with TLS from the first byte.
-const TLS: u16 = 465;
+const TLS_PORT: u16 = 465;
 
 /// Sends a message to all addresses, on a blocking thread. Returns the addresses that did not get it, with the reasons, or an empty text if all got
 /// it.
 ///
 /// # Errors
 /// No address got it.
-pub(super) async fn send(to: &AlertReceiver, message: &AlertMessage) -> Result<String, String> {
-    let url = to.url.expose().parse::<Url>().map_err(|err| format!("alerts.receivers: the url of {}: {err}", to.name))?;
-    let mail = compose(to, &url, message)?;
-    let posted = tokio::task::spawn_blocking(move || post(&url, &mail)).await;
-    posted.unwrap_or_else(|err| Err(err.to_string()))
+pub(super) async fn send(receiver: &AlertReceiver, message: &AlertMessage) -> Result<String, String> {
+    let url = receiver.url.expose().parse::<Url>().map_err(|err| format!("alerts.receivers: the url of {}: {err}", receiver.name))?;
+    let mail = compose(receiver, &url, message)?;
+    let result = tokio::task::spawn_blocking(move || deliver(&url, &mail)).await;
+    result.unwrap_or_else(|err| Err(err.to_string()))
 }
 
-fn post(url: &Url, mail: &Message) -> Result<String, String> {
-    let (envelope, text) = (mail.envelope(), mail.formatted());
-    let mut server = SmtpTransport::from_url(url.as_str()).map_err(|err| told(url, &err))?.timeout(Some(ALERT_MAIL_STEP));
+fn deliver(url: &Url, mail: &Message) -> Result<String, String> {
+    let (envelope, raw_mail) = (mail.envelope(), mail.formatted());
+    let mut transport = SmtpTransport::from_url(url.as_str()).map_err(|err| describe_error(url, &err))?.timeout(Some(ALERT_SMTP_TIMEOUT));
     // If the URL has a path, that path is used as the EHLO name instead of this machine's name.
     if let Some(from) = envelope.from().filter(|_| url.path().len() < 2) {
         let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-        server = server.hello_name(hello(host.trim(), from.domain()));
+        transport = transport.hello_name(ehlo_name(host.trim(), from.domain()));
     }
-    let server = server.build();
-    let mut taken = false;
+    let transport = transport.build();
+    let mut any_accepted = false;
     let mut refused = Vec::new();
     for address in envelope.to() {
-        let alone = Envelope::new(envelope.from().cloned(), vec![address.clone()]).map_err(|err| err.to_string())?;
-        match server.send_raw(&alone, &text) {
-            Ok(_) => taken = true,
+        let single_envelope = Envelope::new(envelope.from().cloned(), vec![address.clone()]).map_err(|err| err.to_string())?;
+        match transport.send_raw(&single_envelope, &raw_mail) {
+            Ok(_) => any_accepted = true,
             // No mail server answers, so the other addresses would fail too.
-            Err(err) if err.status().is_none() && !taken && refused.is_empty() => return Err(told(url, &err)),
-            Err(err) => refused.push(format!("{address}: {}", told(url, &err))),
+            Err(err) if err.status().is_none() && !any_accepted && refused.is_empty() => return Err(describe_error(url, &err)),
+            Err(err) => refused.push(format!("{address}: {}", describe_error(url, &err))),
         }
     }
     let refused = refused.join("; ");
-    if taken { Ok(refused) } else { Err(refused) }
+    if any_accepted { Ok(refused) } else { Err(refused) }
 }
 
 /// Returns the host name for the SMTP greeting (EHLO). Many mail servers accept only a fully qualified name.
-fn hello(host: &str, domain: &str) -> ClientId {
-    let is_name = !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.'));
+fn ehlo_name(host: &str, domain: &str) -> ClientId {
+    let is_valid = !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.'));
     match host {
-        _ if !is_name => ClientId::default(),
-        whole if whole.contains('.') => ClientId::Domain(whole.to_owned()),
+        _ if !is_valid => ClientId::default(),
+        qualified if qualified.contains('.') => ClientId::Domain(qualified.to_owned()),
         short => ClientId::Domain(format!("{short}.{domain}")),
     }
 }
 
 /// Describes an error. If the port expects the other kind of TLS, the text says which URL to use.
-fn told(url: &Url, err: &Error) -> String {
+fn describe_error(url: &Url, err: &Error) -> String {
     let (host, port) = (url.host_str().unwrap_or_default(), url.port());
     // The server has answered without TLS.
-    let is_clear = successors(err.source(), |&err| err.source()).any(|err| {
+    let is_plaintext = successors(err.source(), |&err| err.source()).any(|err| {
         let inner = err.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
         matches!(inner.and_then(|inner| inner.downcast_ref()), Some(rustls::Error::InvalidMessage(_)))
     });
     let hint = match url.scheme() {
-        "smtps" if is_clear || port == Some(STARTTLS) && err.status().is_none() => {
-            format!("; this port begins without TLS: take smtp://user:password@{host}:{}?tls=required", port.unwrap_or(TLS))
+        "smtps" if is_plaintext || port == Some(STARTTLS_PORT) && err.status().is_none() => {
+            format!("; this port begins without TLS: take smtp://user:password@{host}:{}?tls=required", port.unwrap_or(TLS_PORT))
         }
-        "smtp" if port == Some(TLS) && err.status().is_none() => format!("; this port begins with TLS: take smtps://user:password@{host}"),
+        "smtp" if port == Some(TLS_PORT) && err.status().is_none() => {
+            format!("; this port begins with TLS: take smtps://user:password@{host}")
+        }
         _ => String::new(),
     };
     format!("mail: {err}{hint}")
 }
 
-pub(super) fn compose(to: &AlertReceiver, url: &Url, message: &AlertMessage) -> Result<Message, String> {
+pub(super) fn compose(receiver: &AlertReceiver, url: &Url, message: &AlertMessage) -> Result<Message, String> {
     let mailbox = |text: &str| text.parse::<Mailbox>().map_err(|err| format!("{text} is not a mail address: {err}"));
-    let (user, first) = (url.username().replace("%40", "@"), to.to.first().map_or("", String::as_str));
-    let from = mailbox([to.from.as_str(), &user, first].into_iter().find(|from| from.contains('@')).unwrap_or_default())?;
-    let by_machine = HeaderValue::new(HeaderName::new_from_ascii_str("Auto-Submitted"), "auto-generated".to_owned());
+    let (user, first_recipient) = (url.username().replace("%40", "@"), receiver.to.first().map_or("", String::as_str));
+    let from = mailbox([receiver.from.as_str(), &user, first_recipient].into_iter().find(|from| from.contains('@')).unwrap_or_default())?;
+    let auto_submitted = HeaderValue::new(HeaderName::new_from_ascii_str("Auto-Submitted"), "auto-generated".to_owned());
     let mut random = [0; 16];
     getrandom::fill(&mut random).map_err(|err| err.to_string())?;
     // Gmail and others refuse mails without a Message-ID.
     let id = format!("<{:032x}@{}>", u128::from_ne_bytes(random), from.email.domain());
     let mut mail = Message::builder().message_id(Some(id)).from(from).subject(&message.title);
-    for address in &to.to {
+    for address in &receiver.to {
         mail = mail.to(mailbox(address)?);
     }
-    mail.header(ContentType::TEXT_PLAIN).raw_header(by_machine).body(message.text.clone()).map_err(|err| err.to_string())
+    mail.header(ContentType::TEXT_PLAIN).raw_header(auto_submitted).body(message.text.clone()).map_err(|err| err.to_string())
 }
 
 #[cfg(test)]
@@ -106,8 +108,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_is_greeted_with_a_whole_name() {
-        let name = |host| hello(host, "example.com").to_string();
+    fn ehlo_name_is_fully_qualified() {
+        let name = |host| ehlo_name(host, "example.com").to_string();
         assert_eq!([name("im1"), name("im1.lan"), name("my_pc"), name("")], ["im1.example.com", "im1.lan", "[127.0.0.1]", "[127.0.0.1]"]);
     }
 }

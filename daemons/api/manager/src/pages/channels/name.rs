@@ -5,70 +5,70 @@ use wk_proto::cluster::v1 as pb;
 use wk_types::channel::{SYSTEM_UID, person_channel_id, person_parts};
 use wk_types::{ChannelKey, ChannelType};
 
-use super::texts::Words;
-use crate::pages::names::shown;
+use super::texts::ChannelTexts;
+use crate::pages::names::display_name;
 use crate::pages::path;
 
 /// A channel shown on a page. A channel of type 1 is either a one-to-one chat (a *pair*), or holds the allow and deny lists of one user.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Name {
+pub(super) struct ChannelName {
     pub(super) id: String,
     pub(super) kind: ChannelType,
 }
 
-impl Name {
-    /// Reads a channel from an address or a form. The names of a pair may have any order.
-    pub(super) fn of(kind: &str, id: &str) -> Option<Self> {
+impl ChannelName {
+    /// Reads a channel from a URL or a form. The names of a pair may have any order.
+    pub(super) fn parse(kind: &str, id: &str) -> Option<Self> {
         let kind = ChannelType(kind.parse().ok().filter(|kind| *kind > 0)?);
         let pair = person_parts(id).filter(|_| kind == ChannelType::PERSON);
         let id = pair.map_or_else(|| id.to_owned(), |(a, b)| person_channel_id(a, b));
         (!id.is_empty()).then_some(Self { id, kind })
     }
 
-    pub(super) fn of_reference(channel: pb::ChannelRef) -> Self {
+    pub(super) fn from_ref(channel: pb::ChannelRef) -> Self {
         Self { id: channel.id, kind: ChannelType(u8::try_from(channel.r#type).unwrap_or(0)) }
     }
 
     /// Returns the two users of a person channel, sorted by name.
-    pub(super) fn pair(&self) -> Option<(&str, &str)> {
+    pub(super) fn user_pair(&self) -> Option<(&str, &str)> {
         let (a, b) = person_parts(&self.id).filter(|_| self.kind == ChannelType::PERSON)?;
         Some(if a < b { (a, b) } else { (b, a) })
     }
 
     /// Returns whether this channel only holds one user's allow and deny lists.
-    pub(super) fn is_of_user(&self) -> bool {
-        self.kind == ChannelType::PERSON && self.pair().is_none()
+    pub(super) fn is_user_lists(&self) -> bool {
+        self.kind == ChannelType::PERSON && self.user_pair().is_none()
     }
 
     /// Returns whether a ban applies to this type (`docs/protocol/semantics.md` §4.1).
-    pub(super) fn heeds_ban(&self) -> bool {
+    pub(super) fn supports_ban(&self) -> bool {
         ![1, 3, 6, 10, 11].contains(&self.kind.0)
     }
 
     /// Returns the name to show.
-    pub(super) fn title(&self, t: Words) -> String {
-        match self.pair() {
-            Some((a, b)) => format!("{} · {}", person(a, t), person(b, t)),
-            None => shown(&self.id),
+    pub(super) fn title(&self, t: ChannelTexts) -> String {
+        match self.user_pair() {
+            Some((a, b)) => format!("{} · {}", user_label(a, t), user_label(b, t)),
+            None => display_name(&self.id),
         }
     }
 
     /// Returns the text that an operator must type before messages are deleted.
-    pub(super) fn word(&self) -> &str {
-        self.pair().map_or(&self.id, |(a, _)| a)
+    pub(super) fn confirmation_text(&self) -> &str {
+        self.user_pair().map_or(&self.id, |(a, _)| a)
     }
 
     /// Checks the typed text, which may be the name as stored or as shown.
     pub(super) fn is_confirmed(&self, typed: &str) -> bool {
-        [self.word().trim(), shown(self.word()).as_str()].contains(&typed.trim())
+        [self.confirmation_text().trim(), display_name(self.confirmation_text()).as_str()].contains(&typed.trim())
     }
 
     pub(super) fn href(&self) -> String {
         path(&["channels", &self.kind.0.to_string(), &self.id])
     }
 
-    /// Returns the query that names the channel in the address of one of its messages.
-    pub(super) fn in_address(&self) -> String {
+    /// Returns the query that names the channel in the URL of one of its messages.
+    pub(super) fn query_string(&self) -> String {
         let query = form_urlencoded::Serializer::new(String::new())
             .append_pair("channel", &self.id)
             .append_pair("type", &self.kind.0.to_string())
@@ -80,24 +80,24 @@ impl Name {
         ChannelKey::new(&*self.id, self.kind)
     }
 
-    /// Returns the channel as the ledger stores it.
-    pub(super) fn place(&self) -> Channel {
+    /// Returns the channel as the audit log stores it.
+    pub(super) fn to_audit_channel(&self) -> Channel {
         Channel { id: self.id.clone(), r#type: self.kind.0 }
     }
 
-    pub(super) fn reference(&self) -> pb::ChannelRef {
+    pub(super) fn to_ref(&self) -> pb::ChannelRef {
         pb::ChannelRef { id: self.id.clone(), r#type: self.kind.0.into() }
     }
 }
 
 /// Returns the name of a user to show in a sentence. The system account is shown as "the server".
-pub(super) fn person(uid: &str, t: Words) -> String {
-    if uid.is_empty() || uid == SYSTEM_UID { t.the_server().to_owned() } else { shown(uid) }
+pub(super) fn user_label(uid: &str, t: ChannelTexts) -> String {
+    if uid.is_empty() || uid == SYSTEM_UID { t.the_server().to_owned() } else { display_name(uid) }
 }
 
 /// Returns the name of a channel type.
-pub(super) fn type_name(kind: u8, t: Words) -> String {
-    let word = match kind {
+pub(super) fn type_name(kind: u8, t: ChannelTexts) -> String {
+    let label = match kind {
         1 => t.type_person(),
         2 => t.type_group(),
         3 => t.type_service(),
@@ -112,7 +112,7 @@ pub(super) fn type_name(kind: u8, t: Words) -> String {
         12 => t.type_agents(),
         other => return t.type_other(other),
     };
-    word.to_owned()
+    label.to_owned()
 }
 
 #[cfg(test)]
@@ -120,21 +120,24 @@ mod tests {
     use super::*;
     use crate::pages::lang::Lang;
 
-    const EN: Words = Words(Lang::English);
+    const EN: ChannelTexts = ChannelTexts(Lang::English);
 
     #[test]
-    fn a_pair_is_one_channel_whoever_is_named_first() {
-        let (one, other) = (Name::of("1", "ann@ben").unwrap(), Name::of("1", "ben@ann").unwrap());
-        assert_eq!(one, other);
-        assert_eq!((one.title(EN).as_str(), one.word()), ("ann · ben", "ann"));
-        assert!(!one.heeds_ban() && !one.is_of_user());
-        let lists = Name::of("1", "ann").unwrap();
-        assert!(lists.is_of_user() && lists.title(EN) == "ann");
-        let topic = Name::of("5", "a@b").unwrap();
-        assert_eq!((topic.title(EN).as_str(), topic.pair()), ("a@b", None));
-        let hidden = Name::of("2", "te\u{200B}am").unwrap();
+    fn person_channel_name_ignores_uid_order() {
+        let (first, second) = (ChannelName::parse("1", "ann@ben").unwrap(), ChannelName::parse("1", "ben@ann").unwrap());
+        assert_eq!(first, second);
+        assert_eq!((first.title(EN).as_str(), first.confirmation_text()), ("ann · ben", "ann"));
+        assert!(!first.supports_ban() && !first.is_user_lists());
+        let lists = ChannelName::parse("1", "ann").unwrap();
+        assert!(lists.is_user_lists() && lists.title(EN) == "ann");
+        let topic = ChannelName::parse("5", "a@b").unwrap();
+        assert_eq!((topic.title(EN).as_str(), topic.user_pair()), ("a@b", None));
+        let hidden = ChannelName::parse("2", "te\u{200B}am").unwrap();
         assert_eq!(hidden.title(EN), "te⟨200B⟩am");
         assert!(hidden.is_confirmed("te⟨200B⟩am") && hidden.is_confirmed("te\u{200B}am") && !hidden.is_confirmed("team"));
-        assert_eq!([Name::of("0", "a"), Name::of("x", "a"), Name::of("300", "a"), Name::of("2", "")], [None, None, None, None]);
+        assert_eq!(
+            [ChannelName::parse("0", "a"), ChannelName::parse("x", "a"), ChannelName::parse("300", "a"), ChannelName::parse("2", "")],
+            [None, None, None, None]
+        );
     }
 }

@@ -23,9 +23,9 @@ pub(super) struct Field {
 /// Returns the fields that a plugin defines, with their current values.
 pub(super) fn fields(plugin: &Plugin) -> Vec<Field> {
     let config: Map<String, Value> = serde_json::from_str(&plugin.config).unwrap_or_default();
-    let text = |key: &str| match config.get(key) {
+    let current_value = |key: &str| match config.get(key) {
         None | Some(Value::Null) => String::new(),
-        Some(Value::String(text)) => text.clone(),
+        Some(Value::String(current_value)) => current_value.clone(),
         Some(other) => other.to_string(),
     };
     let field = |field: &wk_proto::plugin::v1::Field| Field {
@@ -33,20 +33,20 @@ pub(super) fn fields(plugin: &Plugin) -> Vec<Field> {
         key: field.name.clone(),
         kind: field.r#type.clone(),
         label: if field.label.is_empty() { field.name.clone() } else { field.label.clone() },
-        value: text(&field.name),
+        value: current_value(&field.name),
     };
     plugin.template.iter().map(field).collect()
 }
 
-/// Creates the JSON to store from a submitted form. `field` returns a form field by its name. Keys that the plugin no longer defines are kept. An
+/// Creates the JSON to store from a submitted form. `form_value` returns a form field by its name. Keys that the plugin no longer defines are kept. An
 /// empty field removes its key, so that the plugin uses its default again.
-pub(super) fn filled<'a>(plugin: &Plugin, field: impl Fn(&str) -> &'a str) -> String {
+pub(super) fn config_from_form<'a>(plugin: &Plugin, form_value: impl Fn(&str) -> &'a str) -> String {
     let mut config: Map<String, Value> = serde_json::from_str(&plugin.config).unwrap_or_default();
-    for asked in &plugin.template {
-        match field(&format!("{PREFIX}{}", asked.name)) {
-            "" => drop(config.remove(&asked.name)),
+    for definition in &plugin.template {
+        match form_value(&format!("{PREFIX}{}", definition.name)) {
+            "" => drop(config.remove(&definition.name)),
             // The plugin host converts it to the type that the plugin defines.
-            text => drop(config.insert(asked.name.clone(), Value::String(text.to_owned()))),
+            text => drop(config.insert(definition.name.clone(), Value::String(text.to_owned()))),
         }
     }
     Value::Object(config).to_string()
@@ -59,21 +59,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_form_has_what_is_set_and_gives_it_back() {
-        let asked = |name: &str, kind: &str| Asked { name: name.into(), r#type: kind.into(), label: String::new() };
-        let template = vec![asked("key", "secret"), asked("size", "number"), asked("on", "bool"), asked("form", "string")];
+    fn form_round_trips_the_plugin_config() {
+        let definition = |name: &str, kind: &str| Asked { name: name.into(), r#type: kind.into(), label: String::new() };
+        let template =
+            vec![definition("key", "secret"), definition("size", "number"), definition("on", "bool"), definition("form", "string")];
         let config = r#"{"key":"******","size":5,"on":true,"old":"x"}"#.to_owned();
         let plugin = Plugin { template, config, ..Plugin::default() };
         let values: Vec<_> = fields(&plugin).into_iter().map(|field| (field.name, field.value)).collect();
         let expected = [("set.key", "******"), ("set.size", "5"), ("set.on", "true"), ("set.form", "")];
         assert_eq!(values, expected.map(|(name, value)| (name.to_owned(), value.to_owned())));
-        let given = |name: &str| match name {
+        let submitted = |name: &str| match name {
             "set.key" => "******",
             "set.size" => "7",
             "set.form" => "<b>\"",
             _ => "",
         };
-        let stored: Value = serde_json::from_str(&filled(&plugin, given)).unwrap();
+        let stored: Value = serde_json::from_str(&config_from_form(&plugin, submitted)).unwrap();
         assert_eq!(stored, serde_json::json!({"key": "******", "size": "7", "form": "<b>\"", "old": "x"}));
     }
 }

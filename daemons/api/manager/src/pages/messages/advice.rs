@@ -1,51 +1,53 @@
 //! Advice for refused messages. Does no I/O.
 
 use wk_proto::lifecycle::v1::RefusedMessage;
-use wk_telemetry::trace::HOOK;
+use wk_telemetry::trace::BEFORE_SEND_HOOK;
 use wk_types::{ChannelType, Reason};
 
-use super::reason;
+use super::refusal_reason;
 use crate::pages::lang::{Lang, texts};
 use crate::pages::path;
 
 texts! {
-    advice_add(who, place) = "Add {who} to {place}", "将 {who} 加入 {place}";
-    advice_denied = "Look at the deny list", "查看拒绝名单";
-    advice_allowed = "Look at the allow list", "查看允许名单";
+    advice_add_member(user, channel) = "Add {user} to {channel}", "将 {user} 加入 {channel}";
+    advice_deny_list = "Look at the deny list", "查看拒绝名单";
+    advice_allow_list = "Look at the allow list", "查看允许名单";
     advice_channel = "Open the channel to change that", "打开频道进行更改";
     advice_muted = "Open the user to let him speak again", "打开用户以解除禁言";
-    advice_rule = "Look at plugins and hooks", "查看插件和钩子";
+    advice_extensions = "Look at plugins and hooks", "查看插件和钩子";
     advice_plugin = "Look at the plugin", "查看插件";
-    advice_again = "It can be sent again.", "可以重新发送。";
+    advice_retry = "It can be sent again.", "可以重新发送。";
 }
 
 /// An action that helps.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Advice {
     /// Add the sender to the members.
-    Add,
-    /// Open a page that shows the cause: label and address.
-    Open(&'static str, String),
+    AddMember,
+    /// Open a page that shows the cause: label and URL.
+    OpenPage(&'static str, String),
     /// The operator can do nothing, but the sender can try again.
-    Again,
+    Retry,
 }
 
-pub(super) fn advice(t: Lang, of: &RefusedMessage) -> Option<Advice> {
-    let from_uid = &*of.from_uid;
-    let channel_id = &*of.channel_id;
-    let kind = of.channel_type;
+pub(super) fn advice_for(t: Lang, refusal: &RefusedMessage) -> Option<Advice> {
+    let from_uid = &*refusal.from_uid;
+    let channel_id = &*refusal.channel_id;
+    let kind = refusal.channel_type;
     let channel = path(&["channels", &kind.to_string(), channel_id]);
-    let open = |text, href| Some(Advice::Open(text, href));
-    match reason(of) {
-        _ if !of.by.is_empty() && of.by != HOOK => open(t.advice_plugin(), path(&["extensions", "plugins", &of.by])),
+    let open = |text, href| Some(Advice::OpenPage(text, href));
+    match refusal_reason(refusal) {
+        _ if !refusal.by.is_empty() && refusal.by != BEFORE_SEND_HOOK => {
+            open(t.advice_plugin(), path(&["extensions", "plugins", &refusal.by]))
+        }
         _ if from_uid.is_empty() || channel_id.is_empty() => None,
-        Reason::SUBSCRIBER_NOT_EXIST if kind != u32::from(ChannelType::PERSON.0) => Some(Advice::Add),
-        Reason::IN_BLACKLIST => open(t.advice_denied(), format!("{channel}?list=denied")),
-        Reason::NOT_IN_WHITELIST => open(t.advice_allowed(), format!("{channel}?list=allowed")),
+        Reason::SUBSCRIBER_NOT_EXIST if kind != u32::from(ChannelType::PERSON.0) => Some(Advice::AddMember),
+        Reason::IN_BLACKLIST => open(t.advice_deny_list(), format!("{channel}?list=denied")),
+        Reason::NOT_IN_WHITELIST => open(t.advice_allow_list(), format!("{channel}?list=allowed")),
         Reason::BAN | Reason::DISBAND => open(t.advice_channel(), channel),
         Reason::SEND_BAN => open(t.advice_muted(), path(&["users", from_uid])),
-        Reason::NOT_ALLOW_SEND => open(t.advice_rule(), "/web/extensions".to_owned()),
-        Reason::RATE_LIMIT | Reason::SYSTEM_ERROR => Some(Advice::Again),
+        Reason::NOT_ALLOW_SEND => open(t.advice_extensions(), "/web/extensions".to_owned()),
+        Reason::RATE_LIMIT | Reason::SYSTEM_ERROR => Some(Advice::Retry),
         _ => None,
     }
 }
@@ -55,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_refusal_leads_to_what_helps() {
+    fn each_refusal_reason_has_matching_advice() {
         let refused = |reason: Reason, (id, kind): (&str, u32)| RefusedMessage {
             from_uid: "ann".into(),
             channel_id: id.into(),
@@ -63,19 +65,19 @@ mod tests {
             reason: reason.0.into(),
             ..RefusedMessage::default()
         };
-        let helps = |reason, channel| advice(Lang::English, &refused(reason, channel));
+        let advise = |reason, channel| advice_for(Lang::English, &refused(reason, channel));
         let filtered = RefusedMessage { by: "wk.plugin.filter".into(), ..refused(Reason::NOT_ALLOW_SEND, ("team", 2)) };
-        let plugin = Advice::Open("Look at the plugin", "/web/extensions/plugins/wk.plugin.filter".into());
-        assert_eq!(advice(Lang::English, &filtered), Some(plugin));
-        let href = |reason| match helps(reason, ("team", 2)) {
-            Some(Advice::Open(_, href)) => href,
+        let plugin = Advice::OpenPage("Look at the plugin", "/web/extensions/plugins/wk.plugin.filter".into());
+        assert_eq!(advice_for(Lang::English, &filtered), Some(plugin));
+        let href = |reason| match advise(reason, ("team", 2)) {
+            Some(Advice::OpenPage(_, href)) => href,
             other => format!("{other:?}"),
         };
-        assert_eq!(helps(Reason::SUBSCRIBER_NOT_EXIST, ("team", 2)), Some(Advice::Add));
+        assert_eq!(advise(Reason::SUBSCRIBER_NOT_EXIST, ("team", 2)), Some(Advice::AddMember));
         assert_eq!(href(Reason::IN_BLACKLIST), "/web/channels/2/team?list=denied");
         assert_eq!((href(Reason::SEND_BAN), href(Reason::BAN)), ("/web/users/ann".to_owned(), "/web/channels/2/team".to_owned()));
-        assert_eq!(helps(Reason::RATE_LIMIT, ("team", 2)), Some(Advice::Again));
+        assert_eq!(advise(Reason::RATE_LIMIT, ("team", 2)), Some(Advice::Retry));
         // A person channel has no members, and neither has an unknown channel.
-        assert_eq!((helps(Reason::SUBSCRIBER_NOT_EXIST, ("ben", 1)), helps(Reason::SUBSCRIBER_NOT_EXIST, ("", 0))), (None, None));
+        assert_eq!((advise(Reason::SUBSCRIBER_NOT_EXIST, ("ben", 1)), advise(Reason::SUBSCRIBER_NOT_EXIST, ("", 0))), (None, None));
     }
 }

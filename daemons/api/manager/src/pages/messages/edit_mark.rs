@@ -1,11 +1,11 @@
 //! Shows that a message was edited or recalled.
 
-use wk_business::changes::Recall;
 use wk_business::dto::MessageResp;
+use wk_business::edits::Recall;
 use wk_proto::cluster::v1::MessageChange;
 
 use crate::pages::lang::{Lang, texts};
-use crate::pages::names::name;
+use crate::pages::names::inline_name;
 
 texts! {
     message_changed = "Changed", "更改";
@@ -13,7 +13,7 @@ texts! {
     mark_edited_by_author = "edited by its author", "已由作者编辑";
     mark_edited_by_backend = "edited by the backend", "已由后端编辑";
     mark_recalled = "recalled", "已撤回";
-    mark_recalled_by(who) = "recalled by {who}", "已被 {who} 撤回";
+    mark_recalled_by(user) = "recalled by {user}", "已被 {user} 撤回";
 }
 
 /// Last edit of a message.
@@ -28,12 +28,12 @@ pub(in crate::pages) struct EditMark {
 
 impl EditMark {
     /// `None`: the message was not edited, or only by the end of its stream.
-    pub(in crate::pages) fn of(message: &MessageResp) -> Option<Self> {
+    pub(in crate::pages) fn from_message(message: &MessageResp) -> Option<Self> {
         let has_stream_text = message.change == MessageChange::StreamEnd || message.stream.is_some();
         let at_ms = message.updated_at_ms.filter(|_| !has_stream_text)?;
         // An author can write any name into the payload.
         let revoker = |recall: Recall| if message.change == MessageChange::UserEdit { message.from_uid.clone() } else { recall.revoker };
-        Some(Self { change: message.change, revoker: Recall::of(&message.payload).map(revoker), at_ms })
+        Some(Self { change: message.change, revoker: Recall::parse(&message.payload).map(revoker), at_ms })
     }
 
     pub(in crate::pages) fn is_recall(&self) -> bool {
@@ -43,7 +43,7 @@ impl EditMark {
     pub(in crate::pages) fn text(&self, t: Lang) -> String {
         match (self.revoker.as_deref(), self.change) {
             (Some(""), _) => t.mark_recalled().to_owned(),
-            (Some(who), _) => t.mark_recalled_by(name(who)),
+            (Some(revoker), _) => t.mark_recalled_by(inline_name(revoker)),
             (None, MessageChange::UserEdit) => t.mark_edited_by_author().to_owned(),
             (None, MessageChange::BackendEdit) => t.mark_edited_by_backend().to_owned(),
             (None, _) => t.mark_edited().to_owned(),

@@ -1,39 +1,39 @@
 //! Age of the last backup, and whether that needs an operator. Does no I/O.
 
-use super::needs::Need;
-use super::seen::Sample;
-use crate::pages::cluster::last_backup;
+use super::issues::Issue;
+use super::state_cache::Sample;
+use crate::pages::cluster::describe_last_backup;
 use crate::pages::lang::{Lang, texts};
 use crate::pages::path;
 
 /// A backup older than this is reported. The value allows for one missed daily backup. Unit: ms.
-const OLD_MS: u64 = 2 * 86_400_000;
+const BACKUP_AGE_MS_MAX: u64 = 2 * 86_400_000;
 
 texts! {
     backup_text = "If the disk fails, everything that is not in a backup is lost.", "磁盘损坏会丢失未备份的一切。";
     see_backup = "Make one", "如何备份";
 }
 
-/// Returns a task for the operator if the last backup is old, or if a production node has no backup. Test nodes do not need one.
-pub(super) fn needed(t: Lang, sample: &Sample) -> Option<Need> {
-    let made_ms = sample.backup_ms.filter(|_| sample.used)?;
-    let age_ms = u64::try_from(sample.now_ms).unwrap_or(0).saturating_sub(made_ms);
-    let is_wanted = if made_ms == 0 { sample.in_service } else { age_ms > OLD_MS };
-    is_wanted.then(|| Need {
+/// Returns an issue for the operator if the last backup is old, or if a production node has no backup. Test nodes do not need one.
+pub(super) fn backup_issue(t: Lang, sample: &Sample) -> Option<Issue> {
+    let backup_ms = sample.backup_ms.filter(|_| sample.is_used)?;
+    let age_ms = u64::try_from(sample.now_ms).unwrap_or(0).saturating_sub(backup_ms);
+    let is_overdue = if backup_ms == 0 { sample.is_production } else { age_ms > BACKUP_AGE_MS_MAX };
+    is_overdue.then(|| Issue {
         key: "backup".into(),
         node: 0,
-        now: false,
-        title: last_backup(t, made_ms, sample.now_ms),
+        is_urgent: false,
+        title: describe_last_backup(t, backup_ms, sample.now_ms),
         text: t.backup_text().into(),
         href: path(&["cluster"]),
-        link: t.see_backup(),
+        link_text: t.see_backup(),
     })
 }
 
-/// Returns the line about the last backup for the bottom of the page. `None` if its time is unknown, or if [`needed`] already reports it.
-pub(super) fn line(t: Lang, sample: &Sample) -> Option<String> {
-    let made_ms = sample.backup_ms.filter(|_| needed(t, sample).is_none())?;
-    Some(last_backup(t, made_ms, sample.now_ms))
+/// Returns the line about the last backup for the bottom of the page. `None` if its time is unknown, or if [`backup_issue`] already reports it.
+pub(super) fn backup_note(t: Lang, sample: &Sample) -> Option<String> {
+    let backup_ms = sample.backup_ms.filter(|_| backup_issue(t, sample).is_none())?;
+    Some(describe_last_backup(t, backup_ms, sample.now_ms))
 }
 
 #[cfg(test)]
@@ -43,17 +43,17 @@ mod tests {
     const DAY_MS: i64 = 86_400_000;
 
     #[test]
-    fn data_without_a_backup_need_one() {
-        let said = |made_day: Option<i64>, in_service| {
-            let backup_ms = made_day.map(|day| (day * DAY_MS).unsigned_abs());
-            let sample = Sample { now_ms: 10 * DAY_MS, used: true, backup_ms, in_service, ..Sample::default() };
-            (needed(Lang::English, &sample).map(|need| need.title), line(Lang::English, &sample))
+    fn missing_or_old_backup_is_an_issue() {
+        let describe = |backup_day: Option<i64>, is_production| {
+            let backup_ms = backup_day.map(|day| (day * DAY_MS).unsigned_abs());
+            let sample = Sample { now_ms: 10 * DAY_MS, is_used: true, backup_ms, is_production, ..Sample::default() };
+            (backup_issue(Lang::English, &sample).map(|issue| issue.title), backup_note(Lang::English, &sample))
         };
         let (none, old) = ("There is no backup yet".to_owned(), "The last backup was made 3 d ago".to_owned());
-        assert_eq!(said(Some(0), true), (Some(none.clone()), None));
-        assert_eq!(said(Some(7), false), (Some(old), None));
-        assert_eq!(said(Some(0), false), (None, Some(none)), "on a test node this is only a note");
-        assert!(said(Some(9), true).1.is_some_and(|line| line.contains("24 h")));
-        assert_eq!(said(None, true), (None, None), "the cluster daemon is away");
+        assert_eq!(describe(Some(0), true), (Some(none.clone()), None));
+        assert_eq!(describe(Some(7), false), (Some(old), None));
+        assert_eq!(describe(Some(0), false), (None, Some(none)), "on a test node this is only a note");
+        assert!(describe(Some(9), true).1.is_some_and(|note| note.contains("24 h")));
+        assert_eq!(describe(None, true), (None, None), "the cluster daemon is away");
     }
 }

@@ -4,73 +4,73 @@ use wk_proto::cluster::v1::NodesReply;
 use wk_proto::supervisor::v1::Snapshot;
 
 use crate::pages::lang::Lang;
-use crate::pages::{cause, nodes, path};
+use crate::pages::{node_problems, path, root_cause};
 
-/// The heading, the effect on clients, and the address of the cause.
+/// The heading, the effect on clients, and the URL of the cause.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Heading {
     pub(super) title: String,
     pub(super) text: String,
-    pub(super) cause: Option<String>,
+    pub(super) cause_href: Option<String>,
     /// No client has ever used this node.
-    pub(super) first: bool,
+    pub(super) is_first_use: bool,
 }
 
 /// Events of the last hour, and whether the node was ever used.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Hour<'a> {
+pub(super) struct LastHour<'a> {
     /// Names of the processes that were replaced or came back, one entry for each time.
     pub(super) restarts: Vec<&'a str>,
     /// Connections that this node closed although their clients wanted to keep them.
-    pub(super) dropped: u64,
+    pub(super) dropped_conns: u64,
     /// Messages whose senders got a timeout.
-    pub(super) late: u64,
+    pub(super) timed_out_sends: u64,
     /// No client has ever connected or sent anything.
-    pub(super) unused: bool,
+    pub(super) is_unused: bool,
     /// The effect of these restarts on clients is unknown, because another node was serving at that time.
-    pub(super) uncounted: bool,
+    pub(super) impact_unknown: bool,
     /// A process that came back so recently that the counters above do not yet include the effect on clients.
-    pub(super) counting: Option<&'a str>,
+    pub(super) just_restarted: Option<&'a str>,
 }
 
 /// Creates the heading.
-pub(super) fn heading(t: Lang, status: Option<&Snapshot>, hour: &Hour<'_>, nodes: Option<&NodesReply>) -> Heading {
+pub(super) fn build_heading(t: Lang, status: Option<&Snapshot>, last_hour: &LastHour<'_>, nodes: Option<&NodesReply>) -> Heading {
     let plain = |title: &str, text: &str| Heading { title: title.into(), text: text.into(), ..Heading::default() };
-    let Some(status) = status else { return plain(t.supervisor_silent(), t.supervisor_silent_text()) };
+    let Some(status) = status else { return plain(t.status_unknown(), t.status_unknown_text()) };
     if status.overall == "stopping" {
         return plain(t.node_is_stopping(), t.stopping_text());
     }
-    if let Some(one) = cause::of(status) {
-        let cause::Trouble { title, text, href } = cause::told(t, one);
-        return Heading { title, text, cause: Some(href), first: false };
+    if let Some(instance) = root_cause::worst_failing(status) {
+        let root_cause::ProcessProblem { title, text, href } = root_cause::describe(t, instance);
+        return Heading { title, text, cause_href: Some(href), is_first_use: false };
     }
     if !status.admitted {
         return plain(t.node_is_starting(), t.starting_text());
     }
-    if let Some(ill) = nodes.and_then(|nodes| nodes::ills(t, nodes).into_iter().find(|ill| ill.now)) {
-        return Heading { title: ill.title, text: ill.text, cause: Some(path(&["cluster"])), first: false };
+    if let Some(problem) = nodes.and_then(|nodes| node_problems::list_problems(t, nodes).into_iter().find(|problem| problem.is_urgent)) {
+        return Heading { title: problem.title, text: problem.text, cause_href: Some(path(&["cluster"])), is_first_use: false };
     }
-    if hour.unused {
-        return Heading { first: true, ..plain(t.nobody_yet(), t.nobody_yet_text()) };
+    if last_hour.is_unused {
+        return Heading { is_first_use: true, ..plain(t.no_clients_yet(), t.no_clients_yet_text()) };
     }
-    if let Some(name) = hour.counting {
-        return plain(t.running_again(), &t.still_counts(name));
+    if let Some(name) = last_hour.just_restarted {
+        return plain(t.running_again(), &t.impact_pending(name));
     }
-    if hour.dropped > 0 {
-        return plain(t.running_again(), &t.clients_dropped(t.count(hour.dropped)));
+    if last_hour.dropped_conns > 0 {
+        return plain(t.running_again(), &t.clients_dropped(t.count(last_hour.dropped_conns)));
     }
-    if hour.late > 0 {
-        return plain(t.running_again(), &t.sends_late(t.count(hour.late)));
+    if last_hour.timed_out_sends > 0 {
+        return plain(t.running_again(), &t.sends_timed_out(t.count(last_hour.timed_out_sends)));
     }
-    let text = match hour.restarts.as_slice() {
+    let text = match last_hour.restarts.as_slice() {
         [] => t.never_restarted().to_owned(),
-        more if hour.uncounted => t.restarted_uncounted(more.len()),
+        restarts if last_hour.impact_unknown => t.restarted_impact_unknown(restarts.len()),
         [name] => t.restarted_once(name),
-        more => t.restarted_often(more.len()),
+        restarts => t.restarted_often(restarts.len()),
     };
     match nodes.map_or(1, |nodes| nodes.nodes.len()) {
-        0 | 1 => plain(&t.nobody_is_hurt(status.instances.len()), &text),
-        count => plain(&t.nobody_is_hurt_on(count), &text),
+        0 | 1 => plain(&t.all_healthy(status.instances.len()), &text),
+        count => plain(&t.all_healthy_cluster(count), &text),
     }
 }
 
@@ -81,69 +81,75 @@ mod tests {
 
     use super::*;
 
-    const T: Lang = Lang::English;
+    const EN: Lang = Lang::English;
 
-    fn node(changes: &[(&str, State, &str)]) -> Snapshot {
+    fn snapshot(changes: &[(&str, State, &str)]) -> Snapshot {
         let names = ["cluster@0", "gateway@0", "worker.push@0", "plugin-host@0"];
         let instance = |name: &&str| {
-            let (_, state, why) = changes.iter().find(|(changed, ..)| changed == name).unwrap_or(&("", State::Ready, ""));
-            InstanceStatus { name: (*name).into(), state: (*state).into(), why: (*why).into(), wanted: true, ..Default::default() }
+            let (_, state, reason) = changes.iter().find(|(changed, ..)| changed == name).unwrap_or(&("", State::Ready, ""));
+            InstanceStatus { name: (*name).into(), state: (*state).into(), why: (*reason).into(), wanted: true, ..Default::default() }
         };
         Snapshot { overall: "ready".into(), admitted: true, instances: names.iter().map(instance).collect(), ..Default::default() }
     }
 
-    fn title(node: &Snapshot) -> String {
-        heading(T, Some(node), &Hour::default(), None).title
+    fn title(status: &Snapshot) -> String {
+        build_heading(EN, Some(status), &LastHour::default(), None).title
     }
 
     #[test]
-    fn good_is_quiet() {
-        let said = |hour: &Hour<'_>| heading(T, Some(&node(&[])), hour, None);
-        let well = said(&Hour::default());
-        assert_eq!((well.title.as_str(), well.cause), ("All clients are served: all 4 processes are ready", None));
-        let once = said(&Hour { restarts: vec!["api@0"], ..Hour::default() });
+    fn healthy_heading_summarizes_the_last_hour() {
+        let heading_for = |last_hour: &LastHour<'_>| build_heading(EN, Some(&snapshot(&[])), last_hour, None);
+        let healthy = heading_for(&LastHour::default());
+        assert_eq!((healthy.title.as_str(), healthy.cause_href), ("All clients are served: all 4 processes are ready", None));
+        let once = heading_for(&LastHour { restarts: vec!["api@0"], ..LastHour::default() });
         assert_eq!(once.text, "api@0 was restarted in the last hour, and no client noticed.");
-        let dropped = said(&Hour { restarts: vec!["gateway@0"], dropped: 1200, ..Hour::default() });
+        let dropped = heading_for(&LastHour { restarts: vec!["gateway@0"], dropped_conns: 1200, ..LastHour::default() });
         assert!(dropped.title.ends_with("running again") && dropped.text.contains("1,200 connections"), "{dropped:?}");
-        let late = said(&Hour { restarts: vec!["cluster@0"], late: 3, ..Hour::default() });
+        let late = heading_for(&LastHour { restarts: vec!["cluster@0"], timed_out_sends: 3, ..LastHour::default() });
         assert!(late.text.starts_with("3 messages"), "{late:?}");
-        assert!(said(&Hour { unused: true, ..Hour::default() }).first);
-        let counting = said(&Hour { restarts: vec!["gateway@0"; 2], dropped: 64, counting: Some("gateway@0"), ..Hour::default() });
-        assert!(counting.text.contains("counting") && !counting.text.contains("64"), "{counting:?}");
+        assert!(heading_for(&LastHour { is_unused: true, ..LastHour::default() }).is_first_use);
+        let recent = heading_for(&LastHour {
+            restarts: vec!["gateway@0"; 2],
+            dropped_conns: 64,
+            just_restarted: Some("gateway@0"),
+            ..LastHour::default()
+        });
+        assert!(recent.text.contains("counting") && !recent.text.contains("64"), "{recent:?}");
     }
 
     #[test]
-    fn trouble_names_what_clients_notice_first() {
-        let away = "what it needs is away: worker.push@0 is backoff";
-        let push = node(&[("worker.push@0", State::Backoff, "signal 9"), ("plugin-host@0", State::Degraded, away)]);
+    fn heading_names_the_failure_with_most_impact() {
+        let dependency_down = "what it needs is away: worker.push@0 is backoff";
+        let push = snapshot(&[("worker.push@0", State::Backoff, "signal 9"), ("plugin-host@0", State::Degraded, dependency_down)]);
         assert_eq!(title(&push), "Delivery is slow: worker.push@0 does not run");
-        let both = node(&[("worker.push@0", State::Backoff, "signal 9"), ("gateway@0", State::Failed, "exit 78")]);
+        let both = snapshot(&[("worker.push@0", State::Backoff, "signal 9"), ("gateway@0", State::Failed, "exit 78")]);
         assert_eq!(title(&both), "Clients are not connected: gateway@0 does not run");
-        let full = heading(T, Some(&node(&[("cluster@0", State::Degraded, "the disk is full")])), &Hour::default(), None);
+        let full = build_heading(EN, Some(&snapshot(&[("cluster@0", State::Degraded, "the disk is full")])), &LastHour::default(), None);
         assert_eq!((full.title.as_str(), full.text.as_str()), ("Messages are refused: cluster@0 works in part only", "the disk is full"));
-        assert_eq!(full.cause.as_deref(), Some("/web/processes/cluster%400"));
-        assert!(heading(T, None, &Hour::default(), None).title.contains("supervisor does not answer"));
+        assert_eq!(full.cause_href.as_deref(), Some("/web/processes/cluster%400"));
+        assert!(build_heading(EN, None, &LastHour::default(), None).title.contains("supervisor does not answer"));
     }
 
     #[test]
-    fn a_lost_node_is_the_heading_and_a_process_of_this_one_comes_first() {
+    fn local_failure_outranks_unreachable_node() {
         use wk_proto::cluster::v1::{NodeState, Trouble, TroubleKind};
-        let lost = Trouble { node: 3, kind: TroubleKind::Away.into(), text: "is away".into() };
-        let three = NodesReply { node: 1, home: 1, nodes: vec![NodeState::default(); 3], ..NodesReply::default() };
-        let one_lost = NodesReply { troubles: vec![lost], ..three.clone() };
-        let said = |status: &Snapshot, nodes| heading(T, Some(status), &Hour::default(), Some(nodes));
-        assert_eq!(said(&node(&[]), &three).title, "All clients are served by 3 nodes");
-        let away = said(&node(&[]), &one_lost);
-        assert_eq!((away.title.as_str(), away.cause.as_deref()), ("Node 3 is away", Some("/web/cluster")));
-        assert!(said(&node(&[("gateway@0", State::Failed, "exit 78")]), &one_lost).title.contains("gateway@0"));
-        let hour = Hour { restarts: vec!["gateway@0"; 7], uncounted: true, ..Hour::default() };
-        let text = heading(T, Some(&node(&[])), &hour, Some(&three)).text;
+        let node_down = Trouble { node: 3, kind: TroubleKind::Away.into(), text: "is away".into() };
+        let three_nodes = NodesReply { node: 1, home: 1, nodes: vec![NodeState::default(); 3], ..NodesReply::default() };
+        let with_node_down = NodesReply { troubles: vec![node_down], ..three_nodes.clone() };
+        let heading_for = |status: &Snapshot, nodes| build_heading(EN, Some(status), &LastHour::default(), Some(nodes));
+        assert_eq!(heading_for(&snapshot(&[]), &three_nodes).title, "All clients are served by 3 nodes");
+        let degraded = heading_for(&snapshot(&[]), &with_node_down);
+        assert_eq!((degraded.title.as_str(), degraded.cause_href.as_deref()), ("Node 3 is away", Some("/web/cluster")));
+        assert!(heading_for(&snapshot(&[("gateway@0", State::Failed, "exit 78")]), &with_node_down).title.contains("gateway@0"));
+        let last_hour = LastHour { restarts: vec!["gateway@0"; 7], impact_unknown: true, ..LastHour::default() };
+        let text = build_heading(EN, Some(&snapshot(&[])), &last_hour, Some(&three_nodes)).text;
         assert!(text.contains("7 restarts") && text.contains("not known"), "{text}");
     }
 
     #[test]
-    fn a_start_is_no_trouble_until_it_fails() {
-        let mut starting = node(&[("gateway@0", State::Waiting, "waits for cluster@0"), ("cluster@0", State::Starting, "no answer yet")]);
+    fn startup_is_no_problem_until_it_fails() {
+        let mut starting =
+            snapshot(&[("gateway@0", State::Waiting, "waits for cluster@0"), ("cluster@0", State::Starting, "no answer yet")]);
         starting.admitted = false;
         assert_eq!(title(&starting), "The node is starting");
         starting.instances[0].crash_loop = true;

@@ -1,28 +1,28 @@
-//! Content of the overview: a chart with the processes, figures, and recent events. Does no I/O; the history is read from memory.
+//! Content of the overview: a chart with the processes, tiles, and recent events. Does no I/O; the history is read from memory.
 
 use std::collections::BTreeMap;
 
 use wk_business::config::Config;
 use wk_proto::supervisor::v1::{Event, Snapshot};
 
-use super::heading::Hour;
-use super::seen::Sample;
+use super::heading::LastHour;
+use super::state_cache::Sample;
+use crate::history::History;
+use crate::history::series::{Series, Values, to_u64};
 use crate::pages::chart::{Axis, ChartLine, Span};
 use crate::pages::commands::{self, Author};
 use crate::pages::lang::Lang;
-use crate::pages::lives::{Life, Pause};
-use crate::pages::{cause, reasons, sentences};
-use crate::past::Past;
-use crate::past::series::{Series, Values, whole};
+use crate::pages::timeline::{Outage, Timeline};
+use crate::pages::{action_text, exit_reasons, root_cause};
 
 /// Number of points in the large charts.
 const POINTS: u32 = 180;
 /// Number of points in the small charts.
-const MINI_POINTS: u32 = 60;
+const TILE_POINTS: u32 = 60;
 /// Maximum number of processes in the chart. A link leads to the others.
 const LANES_MAX: usize = 16;
 /// Maximum number of recent events.
-const HAPPENINGS: usize = 8;
+const RECENT_EVENTS_MAX: usize = 8;
 /// Height of the graph of connected clients. Unit: px, as in the style sheet.
 const CLIENTS_PX: usize = 96;
 /// Height of the graph of sent messages. Unit: px.
@@ -38,62 +38,69 @@ pub(super) struct Chart {
     /// Text about the connections that this node closed.
     pub(super) dropped: String,
     /// This node has closed at least one connection.
-    pub(super) hurt: bool,
+    pub(super) has_dropped: bool,
     pub(super) sends: String,
     pub(super) clients_line: ChartLine,
     pub(super) sends_line: ChartLine,
     pub(super) lanes: Vec<Lane>,
-    pub(super) more: usize,
+    pub(super) hidden_lanes: usize,
     /// Lower end of the bars. Unit: px.
-    pub(super) bottom: usize,
+    pub(super) bottom_px: usize,
     /// Time and text of the last crash.
-    pub(super) mark: Option<(i64, String)>,
+    pub(super) last_crash: Option<(i64, String)>,
 }
 
 /// The bar of one process.
 pub(super) struct Lane {
     pub(super) name: String,
     pub(super) href: String,
-    pub(super) in_loop: bool,
+    pub(super) in_crash_loop: bool,
     /// Upper end of the bar. Unit: px.
     pub(super) y: usize,
     /// Start of the bar. Unit: ms since 1970.
     pub(super) since_ms: i64,
     /// Start of the red part, which shows a crash loop. Unit: ms since 1970.
-    pub(super) bad_ms: Option<i64>,
-    pub(super) pauses: Vec<(i64, i64)>,
+    pub(super) crash_loop_since_ms: Option<i64>,
+    pub(super) outages: Vec<(i64, i64)>,
 }
 
 impl Chart {
-    pub(super) fn new(t: Lang, span: Span, past: &Past, sample: &Sample) -> Self {
-        let (to_ms, lives) = (sample.now_ms, &sample.lives);
-        let axis = Axis::since(span, to_ms, past.stretch(to_ms, span.ms(), u32::MAX).known_ms());
-        let stretch = past.stretch(to_ms, axis.ms(), POINTS);
-        let (now, counting) = (past.now(to_ms).unwrap_or_default(), Hour::of(sample).counting.is_some());
+    pub(super) fn new(t: Lang, span: Span, history: &History, sample: &Sample) -> Self {
+        let (to_ms, timelines) = (sample.now_ms, &sample.timelines);
+        let axis = Axis::from_first_value(span, to_ms, history.window(to_ms, span.duration_ms(), u32::MAX).data_age_ms());
+        let window = history.window(to_ms, axis.duration_ms(), POINTS);
+        let (latest, is_pending) = (history.latest(to_ms).unwrap_or_default(), LastHour::from_sample(sample).just_restarted.is_some());
         let [clients, sends] =
-            [(Series::ClientsOfAll, Series::Clients), (Series::SendsOfAll, Series::Sends)].map(|both| summed(&now, both));
-        let all = sample.status.as_ref().map_or(&[][..], |status| &status.instances);
-        let counted = |value| figure(value, |count| t.count(count));
-        let lanes: Vec<Lane> = all
+            [(Series::ClusterClients, Series::Clients), (Series::ClusterSends, Series::Sends)].map(|pair| cluster_or_local(&latest, pair));
+        let instances = sample.status.as_ref().map_or(&[][..], |status| &status.instances);
+        let format_count = |value| format_or_dash(value, |count| t.count(count));
+        let lanes: Vec<Lane> = instances
             .iter()
             .take(LANES_MAX)
             .enumerate()
-            .map(|(at, one)| {
-                let life = lives.get(&one.name);
-                let pauses = life.into_iter().flat_map(|life| &life.pauses).map(|pause| (pause.from_ms, pause.to_ms.unwrap_or(to_ms)));
+            .map(|(index, instance)| {
+                let timeline = timelines.get(&instance.name);
+                let outages = timeline
+                    .into_iter()
+                    .flat_map(|timeline| &timeline.outages)
+                    .map(|outage| (outage.from_ms, outage.to_ms.unwrap_or(to_ms)));
                 Lane {
-                    name: one.name.clone(),
-                    href: crate::pages::path(&["processes", &one.name]),
-                    in_loop: cause::is_looping(one),
-                    y: CLIENTS_PX + SENDS_PX + at * LANE_PX + 10,
-                    since_ms: life.and_then(|life| life.since_ms).unwrap_or(axis.from_ms),
-                    bad_ms: life.filter(|_| cause::is_looping(one)).and_then(Life::crashes).map(|(since, _)| since),
-                    pauses: pauses.filter(|(_, end)| *end > axis.from_ms).collect(),
+                    name: instance.name.clone(),
+                    href: crate::pages::path(&["processes", &instance.name]),
+                    in_crash_loop: root_cause::is_crash_looping(instance),
+                    y: CLIENTS_PX + SENDS_PX + index * LANE_PX + 10,
+                    since_ms: timeline.and_then(|timeline| timeline.since_ms).unwrap_or(axis.from_ms),
+                    crash_loop_since_ms: timeline
+                        .filter(|_| root_cause::is_crash_looping(instance))
+                        .and_then(Timeline::crash_streak)
+                        .map(|(since_ms, _)| since_ms),
+                    outages: outages.filter(|(_, end)| *end > axis.from_ms).collect(),
                 }
             })
             .collect();
-        let mark = lives.iter().flat_map(|(name, life)| life.pauses.iter().map(move |pause| (name, pause)));
-        let mark = mark.filter(|(_, pause)| pause.is_crash() && pause.from_ms > axis.from_ms).max_by_key(|(_, pause)| pause.from_ms);
+        let last_crash = timelines.iter().flat_map(|(name, timeline)| timeline.outages.iter().map(move |outage| (name, outage)));
+        let last_crash =
+            last_crash.filter(|(_, outage)| outage.is_crash() && outage.from_ms > axis.from_ms).max_by_key(|(_, outage)| outage.from_ms);
         Self {
             axis,
             title: match span {
@@ -101,96 +108,99 @@ impl Chart {
                 Span::SixHours => t.the_last_6_hours(),
                 Span::Week => t.the_last_week(),
             },
-            clients: counted(now.get(clients)),
-            dropped: match counting {
-                true => t.dropped_is_counted().to_owned(),
-                false => t.dropped_by_us(t.count(whole(stretch.sum(Series::Dropped)))),
+            clients: format_count(latest.get(clients)),
+            dropped: match is_pending {
+                true => t.dropped_pending().to_owned(),
+                false => t.dropped_by_server(t.count(to_u64(window.sum(Series::Dropped)))),
             },
-            hurt: !counting && stretch.sum(Series::Dropped) > 0.0,
-            sends: counted(now.get(sends)),
-            clients_line: ChartLine::fitting(&stretch.line(clients), counted),
-            sends_line: ChartLine::fitting(&stretch.line(sends), counted),
-            more: all.len() - lanes.len(),
-            bottom: CLIENTS_PX + SENDS_PX + lanes.len() * LANE_PX + 2,
+            has_dropped: !is_pending && window.sum(Series::Dropped) > 0.0,
+            sends: format_count(latest.get(sends)),
+            clients_line: ChartLine::auto_scaled(&window.series(clients), format_count),
+            sends_line: ChartLine::auto_scaled(&window.series(sends), format_count),
+            hidden_lanes: instances.len() - lanes.len(),
+            bottom_px: CLIENTS_PX + SENDS_PX + lanes.len() * LANE_PX + 2,
             lanes,
-            mark: mark.map(|(name, pause)| (pause.from_ms, format!("{name} {}", what(t, pause)))),
+            last_crash: last_crash.map(|(name, outage)| (outage.from_ms, format!("{name} {}", describe_outage(t, outage)))),
         }
     }
 }
 
 /// Returns the series for all nodes, or for this node if there is no sum. A single node does not store the sum.
-fn summed(now: &Values, (all, own): (Series, Series)) -> Series {
-    if now.get(all).is_nan() { own } else { all }
+fn cluster_or_local(latest: &Values, (cluster, local): (Series, Series)) -> Series {
+    if latest.get(cluster).is_nan() { local } else { cluster }
 }
 
-/// Formats a figure. Unknown: a dash.
-fn figure(value: f32, write: impl Fn(u64) -> String) -> String {
-    if value.is_nan() { "–".to_owned() } else { write(whole(value.round())) }
+/// Formats a value. Unknown: a dash.
+fn format_or_dash(value: f32, format_value: impl Fn(u64) -> String) -> String {
+    if value.is_nan() { "–".to_owned() } else { format_value(to_u64(value.round())) }
 }
 
-/// A figure with a small chart.
-pub(super) struct Mini {
+/// A value with a small chart.
+pub(super) struct Tile {
     pub(super) name: String,
     pub(super) value: String,
-    pub(super) below: String,
+    pub(super) caption: String,
     pub(super) line: ChartLine,
 }
 
-/// Creates the figures. `node` is this node; in a cluster it is added to the labels of per-node figures.
-pub(super) fn minis(t: Lang, axis: &Axis, past: &Past, sample: &Sample, node: u16) -> Vec<Mini> {
-    let stretch = past.stretch(sample.now_ms, axis.ms(), MINI_POINTS);
-    let now = past.now(sample.now_ms).unwrap_or_default();
-    let ms = |seconds: f32| if seconds.is_nan() { "–".to_owned() } else { format!("{:.1} ms", seconds * 1000.0) };
-    let counted = |value| figure(value, |count| t.count(count));
-    let sized = |value| figure(value, |bytes| t.bytes(bytes));
-    let memory: Vec<f32> = stretch.values.iter().map(|values| values.total(Series::Memory)).collect();
-    let cores = now.total(Series::Cpu);
-    let [sends, deliveries] =
-        [(Series::SendsOfAll, Series::Sends), (Series::DeliveriesOfAll, Series::Deliveries)].map(|both| summed(&now, both));
-    // These figures are of this node only: a sum would not show which node is slow or full.
-    let is_alone = now.get(Series::ClientsOfAll).is_nan();
-    let of_node = |name: &str| if is_alone { name.to_owned() } else { t.of_node(name, node) };
-    let below = |known: bool, text: String| if known { text } else { String::new() };
-    let known = |series| Some(now.get(series)).filter(|bytes| !bytes.is_nan()).map(whole);
-    let free = sample.free_bytes.map(|free| free_of(t, free, known(Series::DiskUsed).zip(known(Series::DiskSize)))).unwrap_or_default();
+/// Creates the tiles. `node` is this node; in a cluster it is added to the labels of per-node values.
+pub(super) fn tiles(t: Lang, axis: &Axis, history: &History, sample: &Sample, node: u16) -> Vec<Tile> {
+    let window = history.window(sample.now_ms, axis.duration_ms(), TILE_POINTS);
+    let latest = history.latest(sample.now_ms).unwrap_or_default();
+    let format_ms = |seconds: f32| if seconds.is_nan() { "–".to_owned() } else { format!("{:.1} ms", seconds * 1000.0) };
+    let format_count = |value| format_or_dash(value, |count| t.count(count));
+    let format_bytes = |value| format_or_dash(value, |bytes| t.bytes(bytes));
+    let memory: Vec<f32> = window.values.iter().map(|values| values.total(Series::Memory)).collect();
+    let cores = latest.total(Series::Cpu);
+    let [sends, deliveries] = [(Series::ClusterSends, Series::Sends), (Series::ClusterDeliveries, Series::Deliveries)]
+        .map(|pair| cluster_or_local(&latest, pair));
+    // These values are of this node only: a sum would not show which node is slow or full.
+    let is_single_node = latest.get(Series::ClusterClients).is_nan();
+    let node_label = |name: &str| if is_single_node { name.to_owned() } else { t.label_with_node(name, node) };
+    let caption = |available: bool, text: String| if available { text } else { String::new() };
+    let available = |series| Some(latest.get(series)).filter(|bytes| !bytes.is_nan()).map(to_u64);
+    let free = sample
+        .free_bytes
+        .map(|free| describe_disk(t, free, available(Series::DiskUsed).zip(available(Series::DiskSize))))
+        .unwrap_or_default();
     vec![
-        Mini {
-            name: of_node(t.time_to_sendack()),
-            value: ms(now.get(Series::AckP99)),
-            below: below(!now.get(Series::AckMedian).is_nan(), t.half_take(ms(now.get(Series::AckMedian)))),
-            line: ChartLine::fitting(&stretch.line(Series::AckP99), ms),
+        Tile {
+            name: node_label(t.time_to_sendack()),
+            value: format_ms(latest.get(Series::AckP99)),
+            caption: caption(!latest.get(Series::AckMedian).is_nan(), t.median_time(format_ms(latest.get(Series::AckMedian)))),
+            line: ChartLine::auto_scaled(&window.series(Series::AckP99), format_ms),
         },
-        Mini {
-            name: t.deliveries_a_second().to_owned(),
-            value: counted(now.get(deliveries)),
-            below: match whole((now.get(deliveries) / now.get(sends)).round()) {
-                _ if now.get(sends) < 1.0 => String::new(),
-                1 => t.one_device_a_message().to_owned(),
-                devices => t.devices_a_message(t.count(devices)),
+        Tile {
+            name: t.deliveries_per_second().to_owned(),
+            value: format_count(latest.get(deliveries)),
+            caption: match to_u64((latest.get(deliveries) / latest.get(sends)).round()) {
+                _ if latest.get(sends) < 1.0 => String::new(),
+                1 => t.one_device_per_message().to_owned(),
+                devices => t.devices_per_message(t.count(devices)),
             },
-            line: ChartLine::fitting(&stretch.line(deliveries), counted),
+            line: ChartLine::auto_scaled(&window.series(deliveries), format_count),
         },
-        Mini {
-            name: of_node(t.memory_of_all()),
-            value: sized(now.total(Series::Memory)),
-            below: below(!cores.is_nan(), t.processor_use(format!("{:.0}", cores * 100.0))),
-            line: ChartLine::fitting(&memory, sized),
+        Tile {
+            name: node_label(t.total_memory()),
+            value: format_bytes(latest.total(Series::Memory)),
+            caption: caption(!cores.is_nan(), t.cpu_usage(format!("{:.0}", cores * 100.0))),
+            line: ChartLine::auto_scaled(&memory, format_bytes),
         },
-        Mini {
-            name: of_node(t.disk()),
-            value: sized(now.get(Series::Taken)),
-            below: match sample.full_in_ms {
-                Some(time) if time < 365 * 86_400_000 => t.free_and_full_in(free, t.span(time)),
+        Tile {
+            name: node_label(t.disk()),
+            value: format_bytes(latest.get(Series::NodeDiskUsage)),
+            caption: match sample.full_in_ms {
+                Some(full_in_ms) if full_in_ms < 365 * 86_400_000 => t.free_and_full_in(free, t.duration(full_in_ms)),
                 _ => free,
             },
-            line: ChartLine::fitting(&stretch.line(Series::Taken), sized),
+            line: ChartLine::auto_scaled(&window.series(Series::NodeDiskUsage), format_bytes),
         },
     ]
 }
 
 /// Describes the disk like `df`: `191 GB free, 24 % of 252 GB used`. Space reserved for root counts neither as free nor as used. `disk`: used bytes,
 /// and the size of the disk.
-fn free_of(t: Lang, free: u64, disk: Option<(u64, u64)>) -> String {
+fn describe_disk(t: Lang, free: u64, disk: Option<(u64, u64)>) -> String {
     match disk.filter(|(used, _)| used + free > 0) {
         Some((used, size)) => t.free_and_used(t.bytes(free), (used * 100).div_ceil(used + free), t.bytes(size)),
         None => t.free_space(t.bytes(free)),
@@ -199,87 +209,101 @@ fn free_of(t: Lang, free: u64, disk: Option<(u64, u64)>) -> String {
 
 /// A row of the recent events.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Happening {
+pub(super) struct EventRow {
     pub(super) at_ms: i64,
     /// Name of the process. May be empty.
-    pub(super) who: String,
+    pub(super) process: String,
     pub(super) text: String,
-    pub(super) by: String,
+    pub(super) actor: String,
 }
 
-/// Returns the commands to the supervisor (*orders*) and the crashes, the latest first.
-pub(super) fn happened(t: Lang, sample: &Sample) -> Vec<Happening> {
-    let crashes =
-        sample.lives.iter().flat_map(|(name, life)| life.pauses.iter().filter(|pause| pause.is_crash()).map(move |pause| (name, pause)));
-    let crash =
-        |(name, pause): (&String, &Pause)| Happening { at_ms: pause.from_ms, who: name.clone(), text: what(t, pause), by: String::new() };
-    let mut all: Vec<Happening> = crashes.map(crash).chain(orders(t, &sample.events)).collect();
-    all.sort_by_key(|one| std::cmp::Reverse(one.at_ms));
-    all.truncate(HAPPENINGS);
-    all
+/// Returns the commands to the supervisor and the crashes, the latest first.
+pub(super) fn recent_events(t: Lang, sample: &Sample) -> Vec<EventRow> {
+    let crashes = sample
+        .timelines
+        .iter()
+        .flat_map(|(name, timeline)| timeline.outages.iter().filter(|outage| outage.is_crash()).map(move |outage| (name, outage)));
+    let crash = |(name, outage): (&String, &Outage)| EventRow {
+        at_ms: outage.from_ms,
+        process: name.clone(),
+        text: describe_outage(t, outage),
+        actor: String::new(),
+    };
+    let mut rows: Vec<EventRow> = crashes.map(crash).chain(command_rows(t, &sample.events)).collect();
+    rows.sort_by_key(|row| std::cmp::Reverse(row.at_ms));
+    rows.truncate(RECENT_EVENTS_MAX);
+    rows
 }
 
-/// Returns one row for each order, with its result.
-fn orders(t: Lang, events: &[Event]) -> Vec<Happening> {
-    let mut orders: Vec<Happening> = Vec::new();
-    let mut open: BTreeMap<&str, usize> = BTreeMap::new();
+/// Returns one row for each command, with its result.
+fn command_rows(t: Lang, events: &[Event]) -> Vec<EventRow> {
+    let mut rows: Vec<EventRow> = Vec::new();
+    let mut running: BTreeMap<&str, usize> = BTreeMap::new();
     for event in events.iter().filter(|event| event.kind != "state" && event.kind != "supervisor") {
         let operation = event.text.strip_prefix("operation ").and_then(|rest| rest.split_once(": "));
-        let (number, text) = operation.unwrap_or(("", &event.text));
+        let (op_id, text) = operation.unwrap_or(("", &event.text));
         let end = text.split_once(" ended with ").and_then(|(_, end)| end.split_once(": "));
-        if let (Some((code, result)), Some(order)) = (end, open.remove(number).and_then(|at| orders.get_mut(at))) {
-            order.text = reasons::ended(t, &order.text, code, result);
+        if let (Some((code, result)), Some(command)) = (end, running.remove(op_id).and_then(|index| rows.get_mut(index))) {
+            command.text = exit_reasons::append_result(t, &command.text, code, result);
             continue;
         }
-        if !number.is_empty() {
-            open.insert(number, orders.len());
+        if !op_id.is_empty() {
+            running.insert(op_id, rows.len());
         }
         // The sentence about a command names the process.
-        let (who, text) = if event.kind == "command" {
-            let (action, result) = commands::action(t, event);
-            let order = sentences::told(&action, t);
-            (String::new(), if result.is_empty() { order } else { t.order_and(order, result) })
+        let (process, text) = if event.kind == "command" {
+            let (action, result) = commands::action_from_event(t, event);
+            let command = action_text::describe_action(&action, t);
+            (String::new(), if result.is_empty() { command } else { t.command_with_result(command, result) })
         } else {
-            (event.instance.clone(), reasons::event(t, event, text))
+            (event.instance.clone(), exit_reasons::describe_event(t, event, text))
         };
-        let by = match Author::of(&event.actor) {
-            Some(Author::Operator(by) | Author::Program(by)) => by,
+        let actor = match Author::parse(&event.actor) {
+            Some(Author::Operator(actor) | Author::Program(actor)) => actor,
             None => event.actor.clone(),
         };
-        orders.push(Happening { at_ms: event.wall_ms, who, text, by });
+        rows.push(EventRow { at_ms: event.wall_ms, process, text, actor });
     }
     // Leave out the "start everything" that the supervisor issues itself at every start of the node.
-    orders.retain(|order| !order.by.is_empty() || !order.text.starts_with(&t.order_start(t.everything())));
-    orders
+    rows.retain(|command| !command.actor.is_empty() || !command.text.starts_with(&t.command_start(t.everything())));
+    rows
 }
 
-/// Describes a pause: `was killed by signal 9 and was ready again after 0.31 s`.
-fn what(t: Lang, pause: &Pause) -> String {
-    let begin = reasons::crash(t, pause);
-    match pause.to_ms {
-        Some(end) => t.back_after(begin, t.span((end - pause.from_ms).unsigned_abs())),
-        None => t.not_back_yet(begin),
+/// Describes an outage: `was killed by signal 9 and was ready again after 0.31 s`.
+fn describe_outage(t: Lang, outage: &Outage) -> String {
+    let crash_text = exit_reasons::describe_crash(t, outage);
+    match outage.to_ms {
+        Some(end) => t.back_after(crash_text, t.duration((end - outage.from_ms).unsigned_abs())),
+        None => t.not_back_yet(crash_text),
     }
 }
 
-impl<'a> Hour<'a> {
+impl<'a> LastHour<'a> {
     /// Collects the events of the hour before a sample.
-    pub(super) fn of(sample: &'a Sample) -> Self {
-        let since = sample.now_ms - Span::Hour.ms();
+    pub(super) fn from_sample(sample: &'a Sample) -> Self {
+        let since_ms = sample.now_ms - Span::Hour.duration_ms();
         // A worker that was removed by scaling never comes back.
-        let is_there = |name: &str| sample.status.as_ref().is_none_or(|status| status.instances.iter().any(|one| one.name == name));
-        let lives = sample.lives.iter().filter(|(name, _)| is_there(name));
-        let pauses = lives.flat_map(|(name, life)| life.pauses.iter().map(move |pause| (name.as_str(), pause)));
-        let pauses: Vec<_> = pauses.filter(|(_, pause)| pause.from_ms > since).collect();
-        let counting = pauses.iter().find(|(_, pause)| !sample.counts(pause)).map(|(name, _)| *name);
-        let restarts = pauses.iter().map(|(name, _)| *name).collect();
-        let uncounted = sample.counted_since_ms.is_some_and(|since_ms| pauses.iter().any(|(_, pause)| pause.from_ms < since_ms));
-        Self { restarts, dropped: sample.dropped, late: sample.late, unused: sample.unused, uncounted, counting }
+        let still_exists =
+            |name: &str| sample.status.as_ref().is_none_or(|status| status.instances.iter().any(|instance| instance.name == name));
+        let timelines = sample.timelines.iter().filter(|(name, _)| still_exists(name));
+        let outages = timelines.flat_map(|(name, timeline)| timeline.outages.iter().map(move |outage| (name.as_str(), outage)));
+        let outages: Vec<_> = outages.filter(|(_, outage)| outage.from_ms > since_ms).collect();
+        let is_pending = outages.iter().find(|(_, outage)| !sample.includes_impact(outage)).map(|(name, _)| *name);
+        let restarts = outages.iter().map(|(name, _)| *name).collect();
+        let impact_unknown = sample.counted_since_ms.is_some_and(|since_ms| outages.iter().any(|(_, outage)| outage.from_ms < since_ms));
+        Self {
+            restarts,
+            dropped_conns: sample.dropped_conns,
+            timed_out_sends: sample.timed_out_sends,
+            is_unused: sample.is_unused,
+            impact_unknown,
+            just_restarted: is_pending,
+        }
     }
 }
 
 /// First steps with a node that no client has used yet.
-pub(super) struct Steps {
+pub(super) struct FirstSteps {
     /// Address of the chat demo. `None`: it is off, or only a proxy knows its address.
     pub(super) demo: Option<String>,
     pub(super) api: String,
@@ -287,18 +311,18 @@ pub(super) struct Steps {
     pub(super) ws: String,
 }
 
-impl Steps {
+impl FirstSteps {
     /// `host`: name and port with which the reader has opened this page.
     pub(super) fn new(config: &Config, status: Option<&Snapshot>, host: Option<&str>) -> Self {
         let address = |label: &str| {
-            let all = status.into_iter().flat_map(|status| &status.addresses);
-            all.filter_map(|address| address.split_once(' ')).find(|(name, _)| *name == label).map(|(_, address)| address.to_owned())
+            let instances = status.into_iter().flat_map(|status| &status.addresses);
+            instances.filter_map(|address| address.split_once(' ')).find(|(name, _)| *name == label).map(|(_, address)| address.to_owned())
         };
         let demo = config.demo.as_ref().zip(host).map(|(demo, host)| {
             let name = host.rsplit_once(':').map_or(host, |(name, port)| if port.ends_with(']') { host } else { name });
             format!("http://{name}:{}/chatdemo/", demo.addr.port())
         });
-        let [tcp, ws, ..] = config.for_clients();
+        let [tcp, ws, ..] = config.client_addrs();
         Self { demo, api: address("api").unwrap_or_default(), tcp, ws }
     }
 }
@@ -308,7 +332,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_order_is_one_row_with_what_came_of_it() {
+    fn command_and_its_result_share_one_row() {
         let event = |wall_ms, actor: &str, text: &str| Event {
             wall_ms,
             kind: "operation".into(),
@@ -323,53 +347,59 @@ mod tests {
             event(3, "", "operation 3: scale ended with 0: worker.push has 2 slots"),
             event(4, "", "operation 4: restart ended with 8: api@0 is not ready"),
         ];
-        let rows: Vec<_> = orders(Lang::English, &events).into_iter().map(|row| (row.at_ms, row.text, row.by)).collect();
-        let row = |at_ms, text: &str, by: &str| (at_ms, text.to_owned(), by.to_owned());
+        let rows: Vec<_> = command_rows(Lang::English, &events).into_iter().map(|row| (row.at_ms, row.text, row.actor)).collect();
+        let row = |at_ms, text: &str, actor: &str| (at_ms, text.to_owned(), actor.to_owned());
         assert_eq!(
             rows,
             [row(1, "scale worker.push=2: worker.push has 2 slots", "uid 0, wkctl"), row(2, "restart api: 8, api@0 is not ready", "ann")]
         );
-        let texts: Vec<_> = orders(Lang::Chinese, &events).into_iter().map(|row| row.text).collect();
+        let texts: Vec<_> = command_rows(Lang::Chinese, &events).into_iter().map(|row| row.text).collect();
         assert_eq!(texts, ["调整数量 worker.push=2：已完成", "重启 api：8, api@0 is not ready"]);
     }
 
     #[test]
-    fn a_disk_is_told_with_its_size() {
-        let free = |disk| free_of(Lang::English, 192 << 30, disk);
+    fn describes_free_space_and_disk_size() {
+        let free = |disk| describe_disk(Lang::English, 192 << 30, disk);
         assert_eq!(free(Some((48 << 30, 252 << 30))), "192 GB free, 20 % of 252 GB used", "12 GB are reserved");
         assert_eq!((free(None), free(Some((1, 252 << 30)))), ("192 GB free".into(), "192 GB free, 1 % of 252 GB used".into()));
     }
 
     #[test]
-    fn figures_count_a_restart_when_they_are_younger() {
-        let pause = |to_ms| Pause { from_ms: 99_000, to_ms, cause: "restart".into(), text: String::new() };
-        let sample = |to_ms, read_ms| {
-            let life = Life { since_ms: None, pauses: vec![pause(to_ms)] };
-            Sample { now_ms: 110_000, read_ms, lives: BTreeMap::from([("gateway@0".to_owned(), life)]), ..Sample::default() }
+    fn restart_impact_is_pending_until_newer_metrics() {
+        let outage = |to_ms| Outage { from_ms: 99_000, to_ms, cause: "restart".into(), text: String::new() };
+        let sample = |to_ms, metrics_read_ms| {
+            let timeline = Timeline { since_ms: None, outages: vec![outage(to_ms)] };
+            Sample {
+                now_ms: 110_000,
+                metrics_read_ms,
+                timelines: BTreeMap::from([("gateway@0".to_owned(), timeline)]),
+                ..Sample::default()
+            }
         };
-        let counting = |to_ms, read_ms| Hour::of(&sample(to_ms, read_ms)).counting.is_some();
-        assert!(counting(Some(100_000), Some(100_000)) && counting(Some(100_000), None) && counting(None, Some(110_000)));
-        assert!(!counting(Some(100_000), Some(110_000)));
-        assert!(!counting(Some(9_000_000), Some(110_000)), "the clock was set back");
-        let uncounted = |since_ms| Hour::of(&Sample { counted_since_ms: since_ms, ..sample(Some(100_000), Some(110_000)) }).uncounted;
-        assert!(!uncounted(None) && !uncounted(Some(98_000)) && uncounted(Some(105_000)), "another node served until then");
+        let is_pending = |to_ms, metrics_read_ms| LastHour::from_sample(&sample(to_ms, metrics_read_ms)).just_restarted.is_some();
+        assert!(is_pending(Some(100_000), Some(100_000)) && is_pending(Some(100_000), None) && is_pending(None, Some(110_000)));
+        assert!(!is_pending(Some(100_000), Some(110_000)));
+        assert!(!is_pending(Some(9_000_000), Some(110_000)), "the clock was set back");
+        let impact_unknown =
+            |since_ms| LastHour::from_sample(&Sample { counted_since_ms: since_ms, ..sample(Some(100_000), Some(110_000)) }).impact_unknown;
+        assert!(!impact_unknown(None) && !impact_unknown(Some(98_000)) && impact_unknown(Some(105_000)), "another node served until then");
     }
 
     #[test]
-    fn the_demo_is_where_the_reader_came_to() {
-        let demo = wk_business::config::Demo {
+    fn demo_url_uses_the_request_host() {
+        let demo = wk_business::config::DemoConfig {
             addr: "0.0.0.0:5172".parse().unwrap(),
-            kill: false,
+            allow_kill: false,
             gateway: "127.0.0.1:5200".parse().unwrap(),
-            proxied: false,
+            needs_proxy_header: false,
         };
         let config = Config { demo: Some(demo), ..Config::default() };
         for (host, address) in
             [("im.example:5300", "im.example"), ("im.example", "im.example"), ("[::1]:5300", "[::1]"), ("[::1]", "[::1]")]
         {
-            let steps = Steps::new(&config, None, Some(host));
-            assert_eq!(steps.demo, Some(format!("http://{address}:5172/chatdemo/")), "{host}");
+            let first_steps = FirstSteps::new(&config, None, Some(host));
+            assert_eq!(first_steps.demo, Some(format!("http://{address}:5172/chatdemo/")), "{host}");
         }
-        assert_eq!(Steps::new(&config, None, None).demo, None);
+        assert_eq!(FirstSteps::new(&config, None, None).demo, None);
     }
 }

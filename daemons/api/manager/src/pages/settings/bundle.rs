@@ -14,8 +14,8 @@ use wk_business::operators::Operator;
 use wk_business::text::{rfc3339, unix_ms};
 use wk_proto::supervisor::v1 as pb;
 
-use super::known;
-use crate::limits::BUNDLE_DEADLINE;
+use super::call_supervisor;
+use crate::limits::BUNDLE_TIMEOUT;
 use crate::pages::Pages;
 use crate::pages::control::Supervisor;
 use crate::pages::lang::Lang;
@@ -24,7 +24,7 @@ use crate::pages::lang::Lang;
 const LOG_LINES: u32 = 500;
 /// Fields of log lines that name a user or channel, or something that belongs to one. Includes the fields with operators' commands and with plugin
 /// output, which may contain names.
-const PRIVATE: [&str; 17] = [
+const PRIVATE_FIELDS: [&str; 17] = [
     "uid",
     "uids",
     "from_uid",
@@ -45,38 +45,38 @@ const PRIVATE: [&str; 17] = [
 ];
 
 /// Collects the data. If a part does not answer, the bundle contains the reason instead.
-pub(super) async fn gathered(pages: &Pages, operator: &Operator) -> io::Result<Vec<u8>> {
-    let supervisor = || pages.control.of(operator);
-    let mut one = supervisor();
-    let mut two = supervisor();
-    let mut three = supervisor();
-    let mut four = supervisor();
+pub(super) async fn build_bundle(pages: &Pages, operator: &Operator) -> io::Result<Vec<u8>> {
+    let supervisor = || pages.control.client_for(operator);
+    let mut hello_client = supervisor();
+    let mut status_client = supervisor();
+    let mut settings_client = supervisor();
+    let mut metrics_client = supervisor();
     let (hello, status, settings, metrics, events, logs) = tokio::join!(
-        known(Lang::English, one.hello(pb::HelloRequest::default())),
-        known(Lang::English, two.status(pb::StatusRequest { deep: true, ..Default::default() })),
-        known(Lang::English, three.settings(pb::SettingsRequest {})),
-        known(Lang::English, four.metrics(pb::MetricsRequest {})),
-        events(supervisor()),
-        logs(supervisor()),
+        call_supervisor(Lang::English, hello_client.hello(pb::HelloRequest::default())),
+        call_supervisor(Lang::English, status_client.status(pb::StatusRequest { deep: true, ..Default::default() })),
+        call_supervisor(Lang::English, settings_client.settings(pb::SettingsRequest {})),
+        call_supervisor(Lang::English, metrics_client.metrics(pb::MetricsRequest {})),
+        read_events(supervisor()),
+        read_logs(supervisor()),
     );
-    let text = |part: Result<String, String>| part.unwrap_or_else(|why| format!("not known: {why}\n"));
-    let about = |hello: pb::HelloReply| {
+    let text = |part: Result<String, String>| part.unwrap_or_else(|reason| format!("not known: {reason}\n"));
+    let versions = |hello: pb::HelloReply| {
         format!("wk-api {}\nwksupervisor {}\nnode {}\n{}\n", env!("CARGO_PKG_VERSION"), hello.version, hello.node_id, rfc3339(unix_ms()))
     };
     let files = [
-        ("versions.txt", text(hello.map(about))),
+        ("versions.txt", text(hello.map(versions))),
         ("status.txt", text(status.map(|status| format!("{status:#?}\n")))),
-        ("settings.txt", text(settings.map(|reply| listed(&reply)))),
+        ("settings.txt", text(settings.map(|reply| format_settings(&reply)))),
         ("metrics.txt", text(metrics.map(|reply| reply.text))),
         ("events.txt", text(events)),
-        ("logs.txt", text(logs.map(|lines| without_names(&lines, &RandomState::new())))),
+        ("logs.txt", text(logs.map(|lines| pseudonymize(&lines, &RandomState::new())))),
     ];
-    let made = tokio::task::spawn_blocking(move || packed(&files, unix_ms()));
-    made.await.map_err(io::Error::other)?
+    let archive = tokio::task::spawn_blocking(move || pack_tar_gz(&files, unix_ms()));
+    archive.await.map_err(io::Error::other)?
 }
 
 /// Creates a `.tar.gz`.
-fn packed(files: &[(&str, String)], now_ms: i64) -> io::Result<Vec<u8>> {
+fn pack_tar_gz(files: &[(&str, String)], now_ms: i64) -> io::Result<Vec<u8>> {
     let mut archive = Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
     for (name, text) in files {
         let mut header = Header::new_gnu();
@@ -88,34 +88,34 @@ fn packed(files: &[(&str, String)], now_ms: i64) -> io::Result<Vec<u8>> {
     archive.into_inner()?.finish()
 }
 
-fn listed(reply: &pb::SettingsReply) -> String {
-    reply.settings.iter().fold(String::new(), |mut text, one| {
-        let from = if one.source.is_empty() { String::new() } else { format!("  # {}", one.source) };
+fn format_settings(reply: &pb::SettingsReply) -> String {
+    reply.settings.iter().fold(String::new(), |mut text, setting| {
+        let source = if setting.source.is_empty() { String::new() } else { format!("  # {}", setting.source) };
         // Writing to a string cannot fail.
-        writeln!(text, "{}: {}{from}", one.key, one.value).unwrap_or_default();
+        writeln!(text, "{}: {}{source}", setting.key, setting.value).unwrap_or_default();
         text
     })
 }
 
-async fn in_time<T>(read: impl Future<Output = Result<T, Status>>) -> Result<T, String> {
-    let answer = timeout(BUNDLE_DEADLINE, read).await.map_err(|_| "no answer in time".to_owned())?;
-    answer.map_err(|status| status.message().to_owned())
+async fn with_timeout<T>(read: impl Future<Output = Result<T, Status>>) -> Result<T, String> {
+    let result = timeout(BUNDLE_TIMEOUT, read).await.map_err(|_| "no answer in time".to_owned())?;
+    result.map_err(|status| status.message().to_owned())
 }
 
-async fn events(mut supervisor: Supervisor) -> Result<String, String> {
-    in_time(async {
+async fn read_events(mut supervisor: Supervisor) -> Result<String, String> {
+    with_timeout(async {
         let (mut stream, mut text) = (supervisor.events(pb::EventsRequest::default()).await?.into_inner(), String::new());
         while let Some(event) = stream.message().await? {
-            let pb::Event { wall_ms, kind, instance, from, to, cause, text: said, .. } = event;
-            writeln!(text, "{} {kind} {instance} {from} {to} {cause} {said}", rfc3339(wall_ms)).unwrap_or_default();
+            let pb::Event { wall_ms, kind, instance, from, to, cause, text: message, .. } = event;
+            writeln!(text, "{} {kind} {instance} {from} {to} {cause} {message}", rfc3339(wall_ms)).unwrap_or_default();
         }
         Ok(text)
     })
     .await
 }
 
-async fn logs(mut supervisor: Supervisor) -> Result<String, String> {
-    in_time(async {
+async fn read_logs(mut supervisor: Supervisor) -> Result<String, String> {
+    with_timeout(async {
         let request = pb::LogsRequest { lines: LOG_LINES, ..Default::default() };
         let (mut stream, mut text) = (supervisor.logs(request).await?.into_inner(), String::new());
         while let Some(line) = stream.message().await? {
@@ -127,19 +127,19 @@ async fn logs(mut supervisor: Supervisor) -> Result<String, String> {
 }
 
 /// Replaces private names in log lines with pseudonyms. The same name always gets the same pseudonym, so that it can be traced through the logs.
-fn without_names(lines: &str, signs: &RandomState) -> String {
+fn pseudonymize(lines: &str, hasher: &RandomState) -> String {
     lines.lines().fold(String::new(), |mut text, line| {
-        let json = json_without_names(line, signs);
+        let json = pseudonymize_json(line, hasher);
         let mut rest = if json.is_some() { "" } else { line };
         text.push_str(&json.unwrap_or_default());
-        while let Some(at) = rest.find('=') {
-            let (before, after) = rest.split_at(at + 1);
+        while let Some(index) = rest.find('=') {
+            let (before, after) = rest.split_at(index + 1);
             text.push_str(before);
             let name = before.trim_end_matches('=').rsplit([' ', '{', ',', '(']).next().unwrap_or_default();
-            let end = if PRIVATE.contains(&name) { value_end(after) } else { 0 };
+            let end = if PRIVATE_FIELDS.contains(&name) { value_end(after) } else { 0 };
             let (value, next) = after.split_at(end);
             if end > 0 {
-                write!(text, "~{:08x}", signs.hash_one(value) >> 32).unwrap_or_default();
+                write!(text, "~{:08x}", hasher.hash_one(value) >> 32).unwrap_or_default();
             }
             rest = next;
         }
@@ -150,11 +150,11 @@ fn without_names(lines: &str, signs: &RandomState) -> String {
 }
 
 /// Replaces private names in a log line in JSON format (`WK_LOG_FORMAT=json`). `None`: the line has another format.
-fn json_without_names(line: &str, signs: &RandomState) -> Option<String> {
+fn pseudonymize_json(line: &str, hasher: &RandomState) -> Option<String> {
     let (process, fields) = line.split_once(' ')?;
     let mut fields: Map<String, Value> = serde_json::from_str(fields).ok()?;
-    for (_, value) in fields.iter_mut().filter(|(name, _)| PRIVATE.contains(&name.as_str())) {
-        *value = format!("~{:08x}", signs.hash_one(value.to_string()) >> 32).into();
+    for (_, value) in fields.iter_mut().filter(|(name, _)| PRIVATE_FIELDS.contains(&name.as_str())) {
+        *value = format!("~{:08x}", hasher.hash_one(value.to_string()) >> 32).into();
     }
     Some(format!("{process} {}", Value::Object(fields)))
 }
@@ -164,15 +164,15 @@ fn value_end(text: &str) -> usize {
     let mut quoted = false;
     let mut escaped = false;
     let mut depth = 0_u32;
-    for (at, sign) in text.char_indices() {
-        match sign {
+    for (index, ch) in text.char_indices() {
+        match ch {
             _ if escaped => escaped = false,
             '\\' => escaped = true,
             '"' => quoted = !quoted,
             _ if quoted => {}
             '[' | '(' | '{' => depth += 1,
             ']' | ')' | '}' => depth = depth.saturating_sub(1),
-            ' ' if depth == 0 => return at,
+            ' ' if depth == 0 => return index,
             _ => {}
         }
     }
@@ -186,23 +186,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_in_logs_are_signs_that_can_be_followed() {
-        let signs = RandomState::new();
+    fn pseudonyms_hide_names_and_are_consistent() {
+        let hasher = RandomState::new();
         let log = "api@0 INFO sent uid=\"zoe \\\" smith\" took=5\napi@0 WARN late channel_id=g1 uids=[\"ben\", \"a]\"] pid=7 uid=\"zoe \\\" smith\"";
-        let text = without_names(log, &signs);
+        let text = pseudonymize(log, &hasher);
         assert!(!text.contains("zoe") && !text.contains("smith") && !text.contains("g1") && !text.contains("ben"), "{text}");
         assert!(text.contains("took=5\n") && text.contains(" pid=7 "), "{text}");
         let uids: Vec<&str> = text.split(" uid=").skip(1).filter_map(|rest| rest.split([' ', '\n']).next()).collect();
         assert!(uids.len() == 2 && uids[0] == uids[1], "{text}");
-        let order = "api@0 INFO order of an operator operator=\"admin\" what=\"kick zoe\" result=\"zoe was kicked.\"";
+        let command_line = "api@0 INFO order of an operator operator=\"admin\" what=\"kick zoe\" result=\"zoe was kicked.\"";
         let json = "api@0 {\"level\":\"INFO\",\"uid\":\"zoe\",\"took\":5}";
-        let text = without_names(&format!("{order}\n{json}"), &signs);
+        let text = pseudonymize(&format!("{command_line}\n{json}"), &hasher);
         assert!(!text.contains("zoe") && text.contains("admin") && text.contains("\"took\":5"), "{text}");
     }
 
     #[test]
-    fn the_file_can_be_unpacked() {
-        let bytes = packed(&[("a.txt", "hello".to_owned()), ("b.txt", String::new())], 5_000).unwrap();
+    fn bundle_is_a_valid_tar_gz() {
+        let bytes = pack_tar_gz(&[("a.txt", "hello".to_owned()), ("b.txt", String::new())], 5_000).unwrap();
         let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(bytes.as_slice()));
         let read = |entry: io::Result<tar::Entry<'_, flate2::read::GzDecoder<&[u8]>>>| {
             let (mut entry, mut text) = (entry.unwrap(), String::new());

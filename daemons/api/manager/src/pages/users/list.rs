@@ -8,46 +8,46 @@ use wk_business::node::monitor::Monitor;
 use wk_business::text::unix_ms;
 use wk_proto::worker::v1::LoginsRequest;
 
-use super::connected::{self, Connected};
-use super::found::{FoundUsers, beginning};
-use super::{Lang, Pages, Visit, address_of, device, host, name, texts};
+use super::connected::{self, ConnectedUser};
+use super::search::{FoundUsers, find_by_prefix};
+use super::{Lang, PageContext, Pages, device_name, inline_name, peer_host, texts, user_url};
 
 /// Number of users on a page.
-const USERS: usize = 20;
+const PAGE_ROWS: usize = 20;
 
 texts! {
     users_online(count) = "{count} users are online", "{count} 个用户在线";
     one_user_online = "1 user is online", "1 个用户在线";
     nobody_online = "Nobody is online", "没有用户在线";
-    users_by_name = "Users who are online", "在线用户";
-    users_beginning(text) = "Users who begin with “{text}”", "以 “{text}” 开头的用户";
-    no_user_begins(text) = "No user begins with “{text}”", "没有以 “{text}” 开头的用户";
-    uid_begins = "Uid begins with …", "uid 开头……";
+    online_users_title = "Users who are online", "在线用户";
+    users_with_prefix(text) = "Users who begin with “{text}”", "以 “{text}” 开头的用户";
+    no_user_with_prefix(text) = "No user begins with “{text}”", "没有以 “{text}” 开头的用户";
+    uid_placeholder = "Uid begins with …", "uid 开头……";
     users_find = "Find", "查找";
-    users_all_online = "Who is online", "查看在线用户";
-    users_everybody = "Everybody", "全部用户";
-    users_of_node = "Everybody who is online or has a token", "在线或有令牌的全部用户";
-    nobody_here = "Nobody here", "没有结果";
-    how_users_begin = "Search by the beginning of a uid (case-sensitive). This finds users who are connected, or for whom your backend has set a token. Other users have a page too: /web/users/UID.", "按 uid 开头查找，区分大小写；仅限在线用户和业务后端设置过令牌的用户。其他用户也有页面：/web/users/UID。";
-    how_to_come_online = "A user appears here as soon as its app connects.", "客户端连接后，用户会出现在这里。";
+    users_show_online = "Who is online", "查看在线用户";
+    users_show_all = "Everybody", "全部用户";
+    all_users_title = "Everybody who is online or has a token", "在线或有令牌的全部用户";
+    users_empty = "Nobody here", "没有结果";
+    user_search_help = "Search by the beginning of a uid (case-sensitive). This finds users who are connected, or for whom your backend has set a token. Other users have a page too: /web/users/UID.", "按 uid 开头查找，区分大小写；仅限在线用户和业务后端设置过令牌的用户。其他用户也有页面：/web/users/UID。";
+    users_empty_help = "A user appears here as soon as its app connects.", "客户端连接后，用户会出现在这里。";
 }
 
 #[derive(Template)]
 #[template(path = "users.html", blocks = ["top", "list"])]
 struct UserListPage<'a> {
-    v: &'a Visit,
+    ctx: &'a PageContext,
     t: Lang,
     view: &'static str,
-    asked: &'a str,
+    search: &'a str,
     heading: String,
-    notes: Vec<String>,
-    lines: Vec<UserRow>,
+    warnings: Vec<String>,
+    rows: Vec<UserRow>,
     /// The list includes users who are offline.
-    all: bool,
+    include_offline: bool,
     /// It is unknown which users are offline.
-    is_blind: bool,
-    is_first: bool,
-    /// Address of the next page. Empty: there is none.
+    presence_unknown: bool,
+    is_first_page: bool,
+    /// URL of the next page. Empty: there is none.
     next: String,
 }
 
@@ -63,90 +63,90 @@ struct UserRow {
 }
 
 impl UserRow {
-    fn of(t: Lang, user: Connected, now_ms: i64) -> Self {
+    fn new(t: Lang, user: ConnectedUser, now_ms: i64) -> Self {
         let mut flags: Vec<u32> = user.conns.iter().map(|conn| conn.device_flag).collect();
         flags.sort_unstable();
         flags.dedup();
         let up_ms = user.conns.iter().map(|conn| conn.up_ms).max().unwrap_or_default();
         Self {
-            href: address_of(&user.uid),
-            devices: flags.into_iter().map(|flag| device(t, flag)).collect(),
+            href: user_url(&user.uid),
+            devices: flags.into_iter().map(|flag| device_name(t, flag)).collect(),
             since_ms: now_ms.saturating_sub_unsigned(up_ms),
-            address: user.conns.first().map(|conn| host(&conn.peer).to_owned()).unwrap_or_default(),
+            address: user.conns.first().map(|conn| peer_host(&conn.peer).to_owned()).unwrap_or_default(),
             uid: user.uid,
         }
     }
 }
 
-pub(super) async fn show(pages: &Pages, visit: &Visit) -> Response {
-    let (monitor, t) = (&*pages.monitor, visit.t);
-    let (asked, after) = (visit.asked("q"), visit.asked("after"));
+pub(super) async fn show(pages: &Pages, ctx: &PageContext) -> Response {
+    let (monitor, t) = (&*pages.monitor, ctx.t);
+    let (search, after) = (ctx.query_param("q"), ctx.query_param("after"));
     // A search includes users who are offline.
-    let all = !asked.is_empty() || !visit.asked("all").is_empty();
-    let found = OptionFuture::from(visit.wants("list").then(|| users(monitor, all, &asked, &after)));
+    let include_offline = !search.is_empty() || !ctx.query_param("all").is_empty();
+    let found = OptionFuture::from(ctx.should_render("list").then(|| read_users(monitor, include_offline, &search, &after)));
     // Only needed for the number of online users.
-    let numbers = OptionFuture::from((!all && visit.wants("top")).then(|| monitor.logins(LoginsRequest::default())));
-    let (found, numbers) = join!(found, numbers);
-    let FoundUsers { users, more, no_gateway, no_cluster } = found.unwrap_or_default();
-    let mut notes = Vec::new();
-    notes.extend(no_gateway.then(|| t.gateway_is_silent().to_owned()));
-    notes.extend(no_cluster.then(|| t.cluster_is_silent().to_owned()));
-    let next = users.last().filter(|_| more).map(|user| next(&asked, all, &user.uid)).unwrap_or_default();
-    let online = numbers.filter(|(_, silent)| silent.is_empty()).map(|(replies, _)| replies);
+    let login_stats = OptionFuture::from((!include_offline && ctx.should_render("top")).then(|| monitor.logins(LoginsRequest::default())));
+    let (found, login_stats) = join!(found, login_stats);
+    let FoundUsers { users, has_more, gateway_down, cluster_down } = found.unwrap_or_default();
+    let mut warnings = Vec::new();
+    warnings.extend(gateway_down.then(|| t.gateway_unresponsive().to_owned()));
+    warnings.extend(cluster_down.then(|| t.cluster_unresponsive().to_owned()));
+    let next = users.last().filter(|_| has_more).map(|user| next_page_url(&search, include_offline, &user.uid)).unwrap_or_default();
+    let online = login_stats.filter(|(_, unresponsive)| unresponsive.is_empty()).map(|(replies, _)| replies);
     let online = online.filter(|replies| !replies.is_empty()).map(|replies| replies.iter().map(|reply| u64::from(reply.online)).sum());
     let now_ms = unix_ms();
     let page = UserListPage {
-        v: visit,
+        ctx,
         t,
         view: "",
-        heading: if all && asked.is_empty() {
-            t.users_of_node().to_owned()
+        heading: if include_offline && search.is_empty() {
+            t.all_users_title().to_owned()
         } else {
-            heading(t, &asked, online, users.is_empty() && notes.is_empty())
+            heading(t, &search, online, users.is_empty() && warnings.is_empty())
         },
-        asked: &asked,
-        notes,
-        lines: users.into_iter().map(|user| UserRow::of(t, user, now_ms)).collect(),
-        all,
-        is_blind: no_gateway,
-        is_first: after.is_empty(),
+        search: &search,
+        warnings,
+        rows: users.into_iter().map(|user| UserRow::new(t, user, now_ms)).collect(),
+        include_offline,
+        presence_unknown: gateway_down,
+        is_first_page: after.is_empty(),
         next,
     };
-    visit.show(&page, &[("top", &|| page.as_top().render()), ("list", &|| page.as_list().render())])
+    ctx.render(&page, &[("top", &|| page.as_top().render()), ("list", &|| page.as_list().render())])
 }
 
-/// Reads a page of users. `all`: includes those who are offline.
-async fn users(monitor: &dyn Monitor, all: bool, asked: &str, after: &str) -> FoundUsers {
-    if all {
-        return beginning(monitor, asked, after, USERS).await;
+/// Reads a page of users. `include_offline`: includes those who are offline.
+async fn read_users(monitor: &dyn Monitor, include_offline: bool, search: &str, after: &str) -> FoundUsers {
+    if include_offline {
+        return find_by_prefix(monitor, search, after, PAGE_ROWS).await;
     }
-    let found = connected::users(monitor, asked, after, USERS).await;
-    let no_gateway = found.is_none();
-    let (users, more) = found.unwrap_or_default();
-    FoundUsers { users, more, no_gateway, no_cluster: false }
+    let found = connected::list_users(monitor, search, after, PAGE_ROWS).await;
+    let gateway_down = found.is_none();
+    let (users, has_more) = found.unwrap_or_default();
+    FoundUsers { users, has_more, gateway_down, cluster_down: false }
 }
 
-/// Returns the address of the page after a user.
-fn next(asked: &str, all: bool, last: &str) -> String {
+/// Returns the URL of the page after a user.
+fn next_page_url(search: &str, include_offline: bool, last_uid: &str) -> String {
     let path = "/web/users?";
     let mut query = form_urlencoded::Serializer::for_suffix(path.to_owned(), path.len());
-    if !asked.is_empty() {
-        query.append_pair("q", asked);
-    } else if all {
+    if !search.is_empty() {
+        query.append_pair("q", search);
+    } else if include_offline {
         query.append_pair("all", "1");
     }
-    query.append_pair("after", last).finish()
+    query.append_pair("after", last_uid).finish()
 }
 
 /// Describes the list in a sentence.
-fn heading(t: Lang, asked: &str, online: Option<u64>, is_empty: bool) -> String {
-    match (asked, online) {
+fn heading(t: Lang, search: &str, online: Option<u64>, is_empty: bool) -> String {
+    match (search, online) {
         ("", Some(0)) => t.nobody_online().to_owned(),
         ("", Some(1)) => t.one_user_online().to_owned(),
         ("", Some(count)) => t.users_online(t.count(count)),
-        ("", None) => t.users_by_name().to_owned(),
-        _ if is_empty => t.no_user_begins(name(asked)),
-        _ => t.users_beginning(name(asked)),
+        ("", None) => t.online_users_title().to_owned(),
+        _ if is_empty => t.no_user_with_prefix(inline_name(search)),
+        _ => t.users_with_prefix(inline_name(search)),
     }
 }
 
@@ -157,21 +157,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_heading_says_who_is_there() {
-        let say = |asked, online, is_empty| heading(Lang::English, asked, online, is_empty);
-        assert_eq!(say("", Some(2310), false), "2,310 users are online");
-        assert_eq!((say("", Some(0), true), say("", None, true)), ("Nobody is online".to_owned(), "Users who are online".to_owned()));
-        assert_eq!((say("z", None, true), say("z", None, false)), ("No user begins with “z”".into(), "Users who begin with “z”".into()));
-        assert_eq!(next("a&b", true, "a&b c"), "/web/users?q=a%26b&after=a%26b+c");
-        assert_eq!(next("", true, "x"), "/web/users?all=1&after=x");
+    fn heading_shows_online_count_or_search_prefix() {
+        let heading_for = |search, online, is_empty| heading(Lang::English, search, online, is_empty);
+        assert_eq!(heading_for("", Some(2310), false), "2,310 users are online");
+        assert_eq!(
+            (heading_for("", Some(0), true), heading_for("", None, true)),
+            ("Nobody is online".to_owned(), "Users who are online".to_owned())
+        );
+        assert_eq!(
+            (heading_for("z", None, true), heading_for("z", None, false)),
+            ("No user begins with “z”".into(), "Users who begin with “z”".into())
+        );
+        assert_eq!(next_page_url("a&b", true, "a&b c"), "/web/users?q=a%26b&after=a%26b+c");
+        assert_eq!(next_page_url("", true, "x"), "/web/users?all=1&after=x");
     }
 
     #[test]
-    fn a_user_is_one_line() {
+    fn user_row_merges_all_connections() {
         let conn = |device_flag, up_ms| Connection { device_flag, up_ms, peer: "192.0.2.1:5".into(), ..Connection::default() };
-        let user = Connected { uid: "a/b".into(), conns: vec![conn(2, 10), conn(0, 500), conn(2, 20)] };
-        let line = UserRow::of(Lang::English, user, 1_500);
-        assert_eq!((line.href.as_str(), line.since_ms, line.address.as_str()), ("/web/users/a%2Fb", 1_000, "192.0.2.1"));
-        assert_eq!(line.devices, ["App", "PC"]);
+        let user = ConnectedUser { uid: "a/b".into(), conns: vec![conn(2, 10), conn(0, 500), conn(2, 20)] };
+        let row = UserRow::new(Lang::English, user, 1_500);
+        assert_eq!((row.href.as_str(), row.since_ms, row.address.as_str()), ("/web/users/a%2Fb", 1_000, "192.0.2.1"));
+        assert_eq!(row.devices, ["App", "PC"]);
     }
 }

@@ -5,31 +5,35 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::rates::Rates;
-use crate::limits::CLIENT_COUNTERS;
+use super::rate_limit::RateLimiter;
+use crate::limits::RATE_LIMIT_COUNTERS;
 
 /// A uid and a token.
 type Credentials<'a> = (&'a str, &'a str);
 
 #[derive(Debug)]
 pub(super) struct FailedLogins {
-    failures: Rates,
-    seed: RandomState,
+    failures: RateLimiter,
+    hasher: RandomState,
     /// Hashes of credentials that were valid. A new one may replace an older one.
-    valid: Box<[AtomicU64]>,
+    valid_hashes: Box<[AtomicU64]>,
 }
 
 impl Default for FailedLogins {
     fn default() -> Self {
-        Self { failures: Rates::default(), seed: RandomState::new(), valid: (0..CLIENT_COUNTERS).map(|_| AtomicU64::new(0)).collect() }
+        Self {
+            failures: RateLimiter::default(),
+            hasher: RandomState::new(),
+            valid_hashes: (0..RATE_LIMIT_COUNTERS).map(|_| AtomicU64::new(0)).collect(),
+        }
     }
 }
 
 impl FailedLogins {
     /// Whether these credentials may be checked.
-    pub(super) fn admits(&self, address: IpAddr, credentials: Credentials<'_>) -> bool {
+    pub(super) fn allows_attempt(&self, address: IpAddr, credentials: Credentials<'_>) -> bool {
         let (slot, hash) = self.slot(credentials);
-        slot.load(Ordering::Relaxed) == hash || self.failures.has_left(network(address))
+        slot.load(Ordering::Relaxed) == hash || self.failures.has_capacity(network(address))
     }
 
     /// Records the result of a check.
@@ -40,12 +44,12 @@ impl FailedLogins {
         }
         // If the slot has other credentials, they stay.
         slot.compare_exchange(hash, 0, Ordering::Relaxed, Ordering::Relaxed).ok();
-        self.failures.take(network(address));
+        self.failures.try_acquire(network(address));
     }
 
     fn slot(&self, credentials: Credentials<'_>) -> (&AtomicU64, u64) {
-        let hash = self.seed.hash_one(credentials);
-        (&self.valid[usize::try_from(hash % self.valid.len() as u64).unwrap_or(0)], hash)
+        let hash = self.hasher.hash_one(credentials);
+        (&self.valid_hashes[usize::try_from(hash % self.valid_hashes.len() as u64).unwrap_or(0)], hash)
     }
 }
 
@@ -62,16 +66,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_over_the_limit_keeps_its_known_users() {
+    fn limited_address_still_admits_known_credentials() {
         let (logins, address) = (FailedLogins::default(), |text: &str| text.parse::<IpAddr>().unwrap());
-        let (guesser, neighbour, other) = (address("2001:db8::1"), address("2001:db8::2"), address("192.0.2.1"));
-        logins.record(neighbour, ("ann", "right"), true);
-        let is_stopped = |n: u32| {
-            logins.record(guesser, ("ann", &n.to_string()), false);
-            !logins.admits(neighbour, ("ann", "guess"))
+        let (attacker, same_network, other) = (address("2001:db8::1"), address("2001:db8::2"), address("192.0.2.1"));
+        logins.record(same_network, ("ann", "right"), true);
+        let is_blocked = |n: u32| {
+            logins.record(attacker, ("ann", &n.to_string()), false);
+            !logins.allows_attempt(same_network, ("ann", "guess"))
         };
-        assert!((0..10_000).any(is_stopped));
-        assert!(logins.admits(neighbour, ("ann", "right")));
-        assert!(logins.admits(other, ("ann", "guess")));
+        assert!((0..10_000).any(is_blocked));
+        assert!(logins.allows_attempt(same_network, ("ann", "right")));
+        assert!(logins.allows_attempt(other, ("ann", "guess")));
     }
 }

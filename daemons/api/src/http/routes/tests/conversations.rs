@@ -3,8 +3,8 @@
 use super::*;
 
 #[tokio::test]
-async fn refusals_have_the_texts_of_the_original() {
-    let server = server(config());
+async fn error_texts_match_the_original() {
+    let server = test_server(test_config());
     let cases = [
         ("/message/sync", "{}", "用户uid不能为空！"),
         ("/message/sync", r#"{"uid":"u1","limit":-1}"#, "limit不能为负数！"),
@@ -29,11 +29,11 @@ async fn refusals_have_the_texts_of_the_original() {
 }
 
 #[tokio::test]
-async fn conversations_that_cannot_be_read_are_no_empty_list() {
-    let server = server(config());
+async fn read_failure_is_an_error_not_an_empty_list() {
+    let server = test_server(test_config());
     let sync = r#"{"uid":"u1","msg_count":1}"#;
     assert_eq!(server.post("/conversation/sync", sync).await, (200, "[]".into()));
-    server.fake.fails.store(true, Ordering::Relaxed);
+    server.fake.should_fail.store(true, Ordering::Relaxed);
     assert_eq!(server.post("/conversation/sync", sync).await, refusal("获取conversation失败！"));
     assert_eq!(server.post("/message/sync", sync).await, refusal("获取conversation失败！"));
     assert_eq!(server.post("/message/syncack", r#"{"uid":"u1","last_message_seq":1}"#).await, refusal("消息同步回执失败！"));
@@ -42,16 +42,16 @@ async fn conversations_that_cannot_be_read_are_no_empty_list() {
 }
 
 #[tokio::test]
-async fn offline_commands_can_be_switched_off() {
-    let server = server(Config { commands_off: true, ..config() });
-    server.fake.fails.store(true, Ordering::Relaxed);
+async fn offline_commands_can_be_disabled() {
+    let server = test_server(Config { commands_off: true, ..test_config() });
+    server.fake.should_fail.store(true, Ordering::Relaxed);
     assert_eq!(server.post("/message/sync", "").await, (200, "[]".into()));
-    assert_eq!(server.post("/message/syncack", "").await, (200, OK.into()));
+    assert_eq!(server.post("/message/syncack", "").await, (200, OK_BODY.into()));
 }
 
 #[tokio::test]
-async fn a_backend_learns_who_has_read_what() {
-    let server = server(config());
+async fn channel_readers_lists_members_by_page() {
+    let server = test_server(test_config());
     // The fake has two pages of members, no conversations, and three connections.
     let first = r#"{"status":200,"last_msg_seq":2,"more":1,"members":[{"uid":"u1","online":1}]}"#;
     assert_eq!(server.get("/channel/readers?channel_id=g&channel_type=2&limit=1").await, (200, first.into()));
@@ -62,7 +62,7 @@ async fn a_backend_learns_who_has_read_what() {
     // The visitor of a customer service channel is also a reader.
     let (status, service) = server.get("/channel/readers?channel_id=a|shop&channel_type=3&limit=1").await;
     assert!(status == 200 && service.contains(r#"[{"uid":"a","online":0},{"uid":"u1""#), "{service}");
-    for (query, word) in [
+    for (query, expected) in [
         ("channel_type=2", "channel_id不能为空！"),
         ("channel_id=g", "channel_type不能为0"),
         ("channel_id=u1&channel_type=1", "login_uid不能为空！"),
@@ -71,23 +71,23 @@ async fn a_backend_learns_who_has_read_what() {
         ("channel_id=g&channel_type=2&loginUid=u1", "数据格式有误！"),
     ] {
         let (status, text) = server.get(&format!("/channel/readers?{query}")).await;
-        assert!(status == 400 && text.contains(word), "{query}: {text}");
+        assert!(status == 400 && text.contains(expected), "{query}: {text}");
     }
-    server.fake.fails.store(true, Ordering::Relaxed);
+    server.fake.should_fail.store(true, Ordering::Relaxed);
     assert_eq!(server.get("/channel/readers?channel_id=g&channel_type=2").await, refusal("获取conversation失败！"));
 }
 
 #[tokio::test]
 async fn readers_of_messages_are_counted() {
-    let server = server(config());
+    let server = test_server(test_config());
     // The fake has three members and two messages.
-    let counted = r#"{"status":200,"messages":[{"message_seq":2,"readed_count":1,"unread_count":1}]}"#;
-    let asked = r#"{"login_uid":"u1","channel_id":"g","channel_type":2,"message_seqs":[2,9]}"#;
-    assert_eq!(server.post("/message/readers", asked).await, (200, counted.into()));
-    let nothing = r#"{"channel_id":"g","channel_type":2}"#;
-    assert_eq!(server.post("/message/readers", nothing).await, (200, r#"{"status":200,"messages":[]}"#.into()));
+    let expected_counts = r#"{"status":200,"messages":[{"message_seq":2,"readed_count":1,"unread_count":1}]}"#;
+    let request_body = r#"{"login_uid":"u1","channel_id":"g","channel_type":2,"message_seqs":[2,9]}"#;
+    assert_eq!(server.post("/message/readers", request_body).await, (200, expected_counts.into()));
+    let no_seqs = r#"{"channel_id":"g","channel_type":2}"#;
+    assert_eq!(server.post("/message/readers", no_seqs).await, (200, r#"{"status":200,"messages":[]}"#.into()));
     let many = format!(r#"{{"channel_id":"g","channel_type":2,"message_seqs":{:?}}}"#, [1; 101]);
-    for (body, word) in [
+    for (body, expected) in [
         (r#"{"channel_type":2,"message_seqs":[1]}"#, "channel_id不能为空！"),
         (r#"{"channel_id":"g","message_seqs":[1]}"#, "channel_type不能为0"),
         (r#"{"channel_id":"u1","channel_type":1,"message_seqs":[1]}"#, "login_uid不能为空！"),
@@ -96,8 +96,8 @@ async fn readers_of_messages_are_counted() {
         (&many, "message_seqs: at most 100"),
     ] {
         let (status, text) = server.post("/message/readers", body).await;
-        assert!(status == 400 && text.contains(word), "{body}: {text}");
+        assert!(status == 400 && text.contains(expected), "{body}: {text}");
     }
-    server.fake.fails.store(true, Ordering::Relaxed);
-    assert_eq!(server.post("/message/readers", asked).await, refusal("获取conversation失败！"));
+    server.fake.should_fail.store(true, Ordering::Relaxed);
+    assert_eq!(server.post("/message/readers", request_body).await, refusal("获取conversation失败！"));
 }

@@ -3,28 +3,30 @@
 use super::*;
 
 /// Large alternative ids of the messages 1 to 3. The first two are rounded to the same double. A double represents only the first one exactly.
-pub(super) const LARGE: [i64; 3] = [2_134_882_005_774_475_264, 2_134_882_005_774_475_265, 2_134_882_005_774_476_289];
+pub(super) const LARGE_IDS: [i64; 3] = [2_134_882_005_774_475_264, 2_134_882_005_774_475_265, 2_134_882_005_774_476_289];
 
-/// Fake lookup. Every channel except `none` has three messages, with the ids 101 to 103 and the client numbers `n1`, `n2`, `n1`. Each answer has at
+/// Fake lookup. Every channel except `none` has three messages, with the ids 101 to 103 and the `client_msg_no` values `n1`, `n2`, `n1`. Each answer has at
 /// most one message.
-pub(super) fn find(request: &pb::FindRequest) -> Result<pb::FindReply, NodeError> {
+pub(super) fn fake_find(request: &pb::FindRequest) -> Result<pb::FindReply, NodeError> {
     if !request.ranges.is_empty() {
-        let is_asked = |id: &i64| request.ranges.iter().any(|range| (range.first..=range.last).contains(id));
-        return Ok(pb::FindReply { ids: LARGE.into_iter().filter(is_asked).collect(), ..Default::default() });
+        let is_in_range = |id: &i64| request.ranges.iter().any(|range| (range.first..=range.last).contains(id));
+        return Ok(pb::FindReply { ids: LARGE_IDS.into_iter().filter(is_in_range).collect(), ..Default::default() });
     }
     let seq = match (request.seqs.first(), request.message_ids.first(), request.client_msg_nos.first()) {
         (Some(seq), ..) => Some(*seq),
-        (_, Some(id), _) => LARGE.iter().zip(1..).find(|(large, _)| *large == id).map(|(_, seq)| seq).or(u32::try_from(*id - 100).ok()),
-        (.., Some(number)) => [("n1", 3), ("n2", 2)].into_iter().find(|(known, _)| known == number).map(|(_, seq)| seq),
+        (_, Some(id), _) => LARGE_IDS.iter().zip(1..).find(|(large, _)| *large == id).map(|(_, seq)| seq).or(u32::try_from(*id - 100).ok()),
+        (.., Some(client_msg_no)) => [("n1", 3), ("n2", 2)].into_iter().find(|(known, _)| known == client_msg_no).map(|(_, seq)| seq),
         _ => unreachable!("a question names something"),
     };
-    let named = |id: &str| request.channel.as_ref().is_some_and(|channel| channel.id == id);
-    let empty = named("none");
-    let Some(seq) = seq.filter(|seq| (1..=3).contains(seq) && !empty) else { return Ok(pb::FindReply { done: 1, ..Default::default() }) };
+    let is_channel = |id: &str| request.channel.as_ref().is_some_and(|channel| channel.id == id);
+    let is_empty = is_channel("none");
+    let Some(seq) = seq.filter(|seq| (1..=3).contains(seq) && !is_empty) else {
+        return Ok(pb::FindReply { done: 1, ..Default::default() });
+    };
     let message = Message {
         message_id: 100 + i64::from(seq),
-        flags: if named("commands") { 4 } else { 0 },
-        setting: if named("streams") { 2 } else { 0 },
+        flags: if is_channel("commands") { 4 } else { 0 },
+        setting: if is_channel("streams") { 2 } else { 0 },
         expire: 0,
         client_seq: 0,
         from_uid: "u1",
@@ -34,7 +36,7 @@ pub(super) fn find(request: &pb::FindRequest) -> Result<pb::FindReply, NodeError
         payload: b"hi",
     };
     let mut records = BytesMut::new();
-    Stored::encode_from_row(&mut records, seq.into(), &encode_row(9, &encode_message(&message)));
+    StoredMessage::encode_from_row(&mut records, seq.into(), &encode_row(9, &encode_message(&message)));
     Ok(pb::FindReply { count: 1, records: records.freeze(), done: 1, ids: Vec::new() })
 }
 
@@ -44,10 +46,10 @@ fn seqs(body: &str) -> Vec<u64> {
 }
 
 #[tokio::test]
-async fn messages_come_in_the_order_of_their_names() {
-    let server = server(config());
-    let ask = r#"{"channel_id":"g","channel_type":2,"client_msg_nos":["n1","x","n2"],"message_ids":[102,999],"message_seqs":[3,9,1]}"#;
-    let (status, body) = server.post("/messages", ask).await;
+async fn messages_are_returned_in_request_order() {
+    let server = test_server(test_config());
+    let query = r#"{"channel_id":"g","channel_type":2,"client_msg_nos":["n1","x","n2"],"message_ids":[102,999],"message_seqs":[3,9,1]}"#;
+    let (status, body) = server.post("/messages", query).await;
     assert_eq!((status, seqs(&body)), (200, vec![3, 1, 2, 3, 2]));
     assert!(body.starts_with(r#"{"start_message_seq":0,"end_message_seq":0,"more":0,"messages":[{"header""#), "{body}");
     assert_eq!(seqs(&server.post("/messages", r#"{"channel_id":"g","channel_type":2}"#).await.1), [0; 0]);
@@ -57,31 +59,31 @@ async fn messages_come_in_the_order_of_their_names() {
     assert_eq!(server.post("/messages", r#"{"channel_id":"g","message_seqs":[-1]}"#).await, refusal("数据格式有误！"));
     let many = serde_json::json!({"channel_id": "g", "channel_type": 2, "message_seqs": vec![1; 10_001]}).to_string();
     assert_eq!(server.post("/messages", &many).await, refusal("at most 10000 messages at a time"));
-    server.fake.fails.store(true, Ordering::Relaxed);
-    assert_eq!(server.post("/messages", ask).await, refusal("查询消息失败！"));
+    server.fake.should_fail.store(true, Ordering::Relaxed);
+    assert_eq!(server.post("/messages", query).await, refusal("查询消息失败！"));
 }
 
 #[tokio::test]
-async fn one_message_by_id_or_number() {
-    let server = server(config());
-    let none = (200, r#"{"status":404}"#.to_owned());
-    let found = |answer: (u16, String), seq: u64| {
-        let body: serde_json::Value = serde_json::from_str(&answer.1).unwrap();
-        assert_eq!((answer.0, &body["message_seq"]), (200, &seq.into()));
+async fn finds_one_message_by_id_or_client_msg_no() {
+    let server = test_server(test_config());
+    let not_found = (200, r#"{"status":404}"#.to_owned());
+    let assert_found = |response: (u16, String), seq: u64| {
+        let body: serde_json::Value = serde_json::from_str(&response.1).unwrap();
+        assert_eq!((response.0, &body["message_seq"]), (200, &seq.into()));
     };
-    let ask = |more: &str| format!(r#"{{"channel_id":"g","channel_type":2{more}}}"#);
-    found(server.post("/message", &ask(r#","message_id":102"#)).await, 2);
-    found(server.post("/message", &ask(r#","client_msg_no":"n1""#)).await, 3);
-    found(server.post("/message", &ask(r#","client_msg_no":"n1","message_id":101"#)).await, 1);
-    for more in ["", r#","message_id":999"#, r#","client_msg_no":"x""#, r#","client_msg_no":"n1","message_id":102"#] {
-        assert_eq!(server.post("/message", &ask(more)).await, none, "{more}");
+    let body_with = |extra_fields: &str| format!(r#"{{"channel_id":"g","channel_type":2{extra_fields}}}"#);
+    assert_found(server.post("/message", &body_with(r#","message_id":102"#)).await, 2);
+    assert_found(server.post("/message", &body_with(r#","client_msg_no":"n1""#)).await, 3);
+    assert_found(server.post("/message", &body_with(r#","client_msg_no":"n1","message_id":101"#)).await, 1);
+    for extra_fields in ["", r#","message_id":999"#, r#","client_msg_no":"x""#, r#","client_msg_no":"n1","message_id":102"#] {
+        assert_eq!(server.post("/message", &body_with(extra_fields)).await, not_found, "{extra_fields}");
     }
     assert_eq!(server.post("/message", "{}").await, refusal("channel_id不能为空！"));
     assert_eq!(server.post("/message", r#"{"channel_id":"g"}"#).await, refusal("channel_type不能为0"));
     assert_eq!(server.post("/message", r#"{"channel_id":"u","channel_type":1}"#).await, refusal("login_uid不能为空！"));
 
-    found(server.get("/message/byclientmsgno?channel_id=a@b&channel_type=1&client_msg_no=n2").await, 2);
-    assert_eq!(server.get("/message/byclientmsgno?channel_id=none&channel_type=2&client_msg_no=n2").await, none);
+    assert_found(server.get("/message/byclientmsgno?channel_id=a@b&channel_type=1&client_msg_no=n2").await, 2);
+    assert_eq!(server.get("/message/byclientmsgno?channel_id=none&channel_type=2&client_msg_no=n2").await, not_found);
     for (query, text) in
         [("", "channel_id不能为空"), ("?channel_id=g", "channel_type不能为0"), ("?channel_id=g&channel_type=2", "client_msg_no不能为空")]
     {
@@ -90,55 +92,58 @@ async fn one_message_by_id_or_number() {
 }
 
 #[tokio::test]
-async fn an_id_may_be_text_and_a_rounded_number_is_not_guessed() {
-    let server = server(config());
-    let ask = |more: &str| format!(r#"{{"channel_id":"g","channel_type":2,{more}}}"#);
-    let rounded = LARGE.map(|id| (id as f64).to_string());
+async fn id_may_be_string_and_ambiguous_rounding_is_rejected() {
+    let server = test_server(test_config());
+    let body_with = |extra_fields: &str| format!(r#"{{"channel_id":"g","channel_type":2,{extra_fields}}}"#);
+    let rounded = LARGE_IDS.map(|id| (id as f64).to_string());
     assert_eq!(rounded[0], rounded[1]);
-    let python = format!("{:e}", LARGE[2] as f64);
+    let scientific = format!("{:e}", LARGE_IDS[2] as f64);
     for (body, seq) in [
-        (format!(r#""message_id":"{}""#, LARGE[1]), 2),
-        (format!(r#""message_idstr":"{}""#, LARGE[1]), 2),
+        (format!(r#""message_id":"{}""#, LARGE_IDS[1]), 2),
+        (format!(r#""message_idstr":"{}""#, LARGE_IDS[1]), 2),
         // Fields of a message from an answer, after JavaScript has parsed it.
-        (format!(r#""message_id":{},"message_idstr":"{}""#, rounded[0], LARGE[0]), 1),
-        (format!(r#""message_id":{}"#, LARGE[1]), 2),
+        (format!(r#""message_id":{},"message_idstr":"{}""#, rounded[0], LARGE_IDS[0]), 1),
+        (format!(r#""message_id":{}"#, LARGE_IDS[1]), 2),
         (format!(r#""message_id":{}"#, rounded[2]), 3),
-        (format!(r#""message_id":{python}"#), 3),
-        (format!(r#""message_id":"{python}""#), 3),
+        (format!(r#""message_id":{scientific}"#), 3),
+        (format!(r#""message_id":"{scientific}""#), 3),
         // Ids that JavaScript has converted to a text, or that Go and Java have cut to an integer.
         (format!(r#""message_id":"{}""#, rounded[2]), 3),
-        (format!(r#""message_id":{}"#, LARGE[2] - 1), 3),
+        (format!(r#""message_id":{}"#, LARGE_IDS[2] - 1), 3),
     ] {
-        let (status, answer) = server.post("/message", &ask(&body)).await;
-        assert!(status == 200 && answer.contains(&format!(r#""message_seq":{seq},"#)), "{body}: {answer}");
+        let (status, response) = server.post("/message", &body_with(&body)).await;
+        assert!(status == 200 && response.contains(&format!(r#""message_seq":{seq},"#)), "{body}: {response}");
         if body.contains(',') {
             continue;
         }
         let many = body.replace("id\":", "ids\":[").replace("idstr\":", "idstrs\":[") + "]";
-        assert_eq!(seqs(&server.post("/messages", &ask(&many)).await.1), [seq], "{many}");
-        assert_eq!(server.post("/messages/delete", &ask(&many)).await, (200, r#"{"status":200,"deleted":1}"#.into()), "{many}");
+        assert_eq!(seqs(&server.post("/messages", &body_with(&many)).await.1), [seq], "{many}");
+        assert_eq!(server.post("/messages/delete", &body_with(&many)).await, (200, r#"{"status":200,"deleted":1}"#.into()), "{many}");
     }
     for (path, name) in [("/message", r#""message_id":"#), ("/messages", r#""message_ids":["#), ("/messages/delete", r#""message_ids":["#)]
     {
         let end = if name.ends_with('[') { "]" } else { "" };
-        let (status, text) = server.post(path, &ask(&format!("{name}{}{end}", rounded[0]))).await;
-        assert!(status == 400 && LARGE[..2].iter().all(|id| text.contains(&id.to_string())) && text.contains("as text"), "{path}: {text}");
+        let (status, text) = server.post(path, &body_with(&format!("{name}{}{end}", rounded[0]))).await;
+        assert!(
+            status == 400 && LARGE_IDS[..2].iter().all(|id| text.contains(&id.to_string())) && text.contains("as text"),
+            "{path}: {text}"
+        );
     }
 }
 
 #[tokio::test]
 async fn messages_are_sent() {
-    let server = server(config());
+    let server = test_server(test_config());
     let body = r#"{"header":{"red_dot":1},"from_uid":"u1","channel_id":"u2","channel_type":1,"client_msg_no":"n","payload":"aGk="}"#;
-    let answer = r#"{"status":200,"data":{"client_msg_no":"n","message_id":1,"message_idstr":"1"}}"#;
-    assert_eq!(server.post("/message/send", body).await, (200, answer.into()));
+    let response = r#"{"status":200,"data":{"client_msg_no":"n","message_id":1,"message_idstr":"1"}}"#;
+    assert_eq!(server.post("/message/send", body).await, (200, response.into()));
     let sent = server.fake.sent.lock().remove(0);
     let item = ChannelSend::decode(&sent).unwrap();
     assert_eq!((item.channel_id, item.message.message_id, item.message.flags, item.message.payload), ("u2@u1", 1, 2, &b"hi"[..]));
 
-    let twice = body.replace(r#""n""#, r#""twice""#);
+    let duplicate = body.replace(r#""n""#, r#""twice""#);
     let first = r#"{"status":200,"data":{"client_msg_no":"twice","message_id":9,"message_idstr":"9"}}"#;
-    assert_eq!(server.post("/message/send", &twice).await, (200, first.into()));
+    assert_eq!(server.post("/message/send", &duplicate).await, (200, first.into()));
     let refused = r#"{"status":200,"data":{"client_msg_no":"n","message_id":3,"message_idstr":"3","reason":11}}"#;
     assert_eq!(server.post("/message/send", &body.replace("aGk=", "c3BhbQ==")).await, (200, refused.into()));
     server.fake.sent.lock().clear();
@@ -151,65 +156,65 @@ async fn messages_are_sent() {
     assert_eq!(server.post("/message/sendbatch", &batch.replace("aGk=", "c3BhbQ==")).await, (200, spam.into()));
 
     let command = r#"{"header":{"sync_once":1},"subscribers":["u1","u2"],"payload":"aGk="}"#;
-    assert_eq!(server.post("/message/send", command).await, (200, OK.into()));
+    assert_eq!(server.post("/message/send", command).await, (200, OK_BODY.into()));
     assert_eq!(server.fake.commands.lock().remove(0).1, "17922244540036557902");
     server.fake.sent.lock().clear();
     let online = r#"{"header":{"sync_once":1,"no_persist":1},"subscribers":["u1","u2","u1"],"payload":"aGk="}"#;
-    assert_eq!(server.post("/message/send", online).await, (200, OK.into()));
+    assert_eq!(server.post("/message/send", online).await, (200, OK_BODY.into()));
     assert!(server.fake.commands.lock().is_empty(), "no list is written");
     let sent = server.fake.sent.lock().remove(0);
     let item = ChannelSend::decode(&sent).unwrap();
     assert_eq!((item.channel_id, item.channel_type.0, item.message.flags), ("systemcmdonline", 8, 5));
     assert_eq!(item.receivers.iter().collect::<Vec<_>>(), ["u1", "u2"]);
     for spam in [command, online].map(|body| body.replace("aGk=", "c3BhbQ==")) {
-        let (status, answer) = server.post("/message/send", &spam).await;
-        let answer: serde_json::Value = serde_json::from_str(&answer).unwrap();
-        assert_eq!((status, &answer["status"], &answer["data"]["reason"]), (200, &200.into(), &11.into()), "{spam}");
+        let (status, response) = server.post("/message/send", &spam).await;
+        let response: serde_json::Value = serde_json::from_str(&response).unwrap();
+        assert_eq!((status, &response["status"], &response["data"]["reason"]), (200, &200.into(), &11.into()), "{spam}");
     }
 
-    server.fake.fails.store(true, Ordering::Relaxed);
+    server.fake.should_fail.store(true, Ordering::Relaxed);
     assert_eq!(server.post("/message/send", body).await, refusal("发送消息超时！"));
 }
 
 #[tokio::test]
 async fn messages_are_read() {
-    let server = server(config());
+    let server = test_server(test_config());
     let message = concat!(
         r#"{"header":{"no_persist":0,"red_dot":1,"sync_once":0},"setting":0,"message_id":77,"message_idstr":"77","client_msg_no":"n","#,
         r#""message_seq":2,"from_uid":"u1","channel_id":"u2","channel_type":1,"expire":0,"timestamp":9,"payload":"aGk="}"#
     );
-    let ask = r#"{"login_uid":"u1","channel_id":"u2","channel_type":1,"limit":1}"#;
+    let query = r#"{"login_uid":"u1","channel_id":"u2","channel_type":1,"limit":1}"#;
     let synced = format!(r#"{{"start_message_seq":0,"end_message_seq":0,"more":1,"messages":[{message}]}}"#);
-    assert_eq!(server.post("/channel/messagesync", ask).await, (200, synced));
+    assert_eq!(server.post("/channel/messagesync", query).await, (200, synced));
     assert_eq!(server.get("/channel/max_message_seq?channel_id=g1&channel_type=2").await, (200, r#"{"message_seq":2}"#.into()));
     let last = server.get("/channel/last_message?channel_id=u2&channel_type=1&login_uid=u1").await;
     assert_eq!(last, (200, message.into()));
     // The first of several values counts. Unknown and broken parameters are ignored.
-    let twice = "/channel/last_message?channel_id=u2&channel_type=1&login_uid=u1&channel_id=empty&channel_type=x&login_uid=%zz&%";
-    assert_eq!(server.get(twice).await, (200, message.into()));
-    let none = server.get("/channel/last_message?channel_id=empty&channel_type=2").await;
-    assert_eq!(none, (200, r#"{"status":404}"#.into()));
+    let duplicate = "/channel/last_message?channel_id=u2&channel_type=1&login_uid=u1&channel_id=empty&channel_type=x&login_uid=%zz&%";
+    assert_eq!(server.get(duplicate).await, (200, message.into()));
+    let not_found = server.get("/channel/last_message?channel_id=empty&channel_type=2").await;
+    assert_eq!(not_found, (200, r#"{"status":404}"#.into()));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_batch_that_takes_too_long_names_who_is_left() {
-    let server = server(config());
-    *server.fake.takes.lock() = Duration::from_secs(4);
+async fn slow_batch_reports_unsent_receivers() {
+    let server = test_server(test_config());
+    *server.fake.send_delay.lock() = Duration::from_secs(4);
     let uids: Vec<String> = (0..400).map(|n| format!("u{n}")).collect();
     let body = serde_json::json!({"from_uid": "a", "subscribers": uids, "payload": "aGk="}).to_string();
-    let (status, answer) = server.post("/message/sendbatch", &body).await;
-    let answer: serde_json::Value = serde_json::from_str(&answer).unwrap();
+    let (status, response) = server.post("/message/sendbatch", &body).await;
+    let response: serde_json::Value = serde_json::from_str(&response).unwrap();
     // 64 messages start every 4 s, the last ones after 16 s.
     assert_eq!((status, server.fake.sent.lock().len()), (200, 320));
-    assert_eq!((&answer["fail_uids"], &answer["reason"][79]), (&serde_json::json!(uids[320..]), &"系统繁忙，请稍后重试！".into()));
+    assert_eq!((&response["fail_uids"], &response["reason"][79]), (&serde_json::json!(uids[320..]), &"系统繁忙，请稍后重试！".into()));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_message_that_failed_waits_for_no_silent_cluster() {
-    let server = server(config());
-    server.fake.is_silent.store(true, Ordering::Relaxed);
-    let began = tokio::time::Instant::now();
-    let answer = server.post("/message/send", r#"{"channel_id":"g1","channel_type":2,"payload":"aGk="}"#).await;
-    assert_eq!(answer, refusal("发送消息失败！"));
-    assert!(began.elapsed() < Duration::from_secs(1), "{:?}", began.elapsed());
+async fn failed_send_does_not_wait_for_unresponsive_cluster() {
+    let server = test_server(test_config());
+    server.fake.is_unresponsive.store(true, Ordering::Relaxed);
+    let started = tokio::time::Instant::now();
+    let response = server.post("/message/send", r#"{"channel_id":"g1","channel_type":2,"payload":"aGk="}"#).await;
+    assert_eq!(response, refusal("发送消息失败！"));
+    assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
 }

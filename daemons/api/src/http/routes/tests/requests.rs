@@ -6,8 +6,8 @@ use base64::engine::general_purpose::STANDARD;
 use super::*;
 
 #[tokio::test]
-async fn refusals_have_the_texts_of_the_specification() {
-    let server = server(config());
+async fn error_texts_match_the_specification() {
+    let server = test_server(test_config());
     let group = r#""channel_id":"g1","channel_type":2"#;
     let person = r#""channel_id":"u1","channel_type":1"#;
     let cases: Vec<(&str, String, &str)> = vec![
@@ -75,8 +75,8 @@ async fn refusals_have_the_texts_of_the_specification() {
 }
 
 #[tokio::test]
-async fn unknown_routes_and_methods_look_alike() {
-    let server = server(config());
+async fn unknown_route_and_wrong_method_both_return_404() {
+    let server = test_server(test_config());
     let unknown = [(Method::GET, "/nothing"), (Method::POST, "/event"), (Method::GET, "/cluster/channels/g1/2/nothing")];
     for (method, path) in
         unknown.into_iter().chain([(Method::GET, "/user/token"), (Method::POST, "/health"), (Method::HEAD, "/user/token")])
@@ -85,54 +85,54 @@ async fn unknown_routes_and_methods_look_alike() {
         let request = Request::builder().method(method).uri(path).body(Body::empty()).unwrap();
         let response = server.call(request).await;
         assert_eq!(response.headers()[header::CONTENT_TYPE], "text/plain");
-        assert_eq!(text(response).await, (404, body.into()));
+        assert_eq!(status_and_body(response).await, (404, body.into()));
     }
 }
 
 #[tokio::test]
-async fn what_has_get_has_head() {
-    let server = server(config());
+async fn get_routes_support_head() {
+    let server = test_server(test_config());
     for path in
         ["/health", "/route", "/healthz", "/readyz", "/docs/", "/channel/max_message_seq?channel_id=g&channel_type=2", "/plugin/bind"]
     {
-        let (get, head) = (server.get(path).await, server.ask(Method::HEAD, path, "").await);
+        let (get, head) = (server.get(path).await, server.request(Method::HEAD, path, "").await);
         assert_eq!((get.0, head), (200, (200, String::new())), "{path}");
     }
 }
 
 #[tokio::test]
-async fn names_come_whole_or_not_at_all() {
-    let server = server(config());
+async fn non_utf8_body_and_query_are_rejected() {
+    let server = test_server(test_config());
     let post = async |body: &[u8]| {
         let request = Request::builder().method(Method::POST).uri("/channel/info").body(Body::from(body.to_vec())).unwrap();
-        text(server.call(request).await).await
+        status_and_body(server.call(request).await).await
     };
     // 李雷 in GBK, as a Chinese Windows sends it. Then in UTF-16, and in UTF-8 with a byte-order mark, as Notepad writes it.
-    let (status, answer) = post(b"{\"channel_id\":\"\xc0\xee\xc0\xd7\",\"channel_type\":2}").await;
-    assert!(status == 400 && answer.contains("not UTF-8"), "{answer}");
+    let (status, response) = post(b"{\"channel_id\":\"\xc0\xee\xc0\xd7\",\"channel_type\":2}").await;
+    assert!(status == 400 && response.contains("not UTF-8"), "{response}");
     let utf_16: Vec<u8> = "\u{feff}{\"channel_id\":\"李雷\"}".encode_utf16().flat_map(u16::to_le_bytes).collect();
-    let (status, answer) = post(&utf_16).await;
-    assert!(status == 400 && answer.contains("The body is UTF-16"), "{answer}");
+    let (status, response) = post(&utf_16).await;
+    assert!(status == 400 && response.contains("The body is UTF-16"), "{response}");
     assert!(server.fake.commands.lock().is_empty());
-    assert_eq!(post("\u{feff}{\"channel_id\":\"李雷\",\"channel_type\":2}".as_bytes()).await, (200, OK.into()));
+    assert_eq!(post("\u{feff}{\"channel_id\":\"李雷\",\"channel_type\":2}".as_bytes()).await, (200, OK_BODY.into()));
     assert_eq!(server.fake.commands.lock()[0].1, "李雷");
-    let (status, answer) = server.get("/channel/whitelist?channel_id=%C0%EE%C0%D7&channel_type=2").await;
-    assert!(status == 400 && answer.contains("not UTF-8"), "{answer}");
+    let (status, response) = server.get("/channel/whitelist?channel_id=%C0%EE%C0%D7&channel_type=2").await;
+    assert!(status == 400 && response.contains("not UTF-8"), "{response}");
     assert_eq!(server.get("/channel/whitelist?channel_id=%E6%9D%8E%EF%BF%BD&channel_type=2").await.0, 200);
 }
 
 #[tokio::test]
-async fn a_slash_too_much_leads_to_the_route() {
-    let server = server(config());
+async fn trailing_slash_redirects_to_the_route() {
+    let server = test_server(test_config());
     let request = Request::builder().method(Method::POST).uri("/user/token/").body(Body::empty()).unwrap();
     let response = server.call(request).await;
     assert_eq!((response.status().as_u16(), response.headers()[header::LOCATION].to_str().unwrap()), (307, "/user/token"));
 }
 
 #[tokio::test]
-async fn the_token_is_asked_for_after_cors_and_not_by_probes() {
-    let server = server(Config { manager_token: wk_config::Secret::new("secret"), ..config() });
-    let ask = |token: Option<&str>, method: Method, path: &str| {
+async fn token_is_required_except_for_preflight_and_probes() {
+    let server = test_server(Config { manager_token: wk_config::Secret::new("secret"), ..test_config() });
+    let build_request = |token: Option<&str>, method: Method, path: &str| {
         let mut request = Request::builder().method(method).uri(path);
         if let Some(token) = token {
             request = request.header("token", token);
@@ -141,12 +141,12 @@ async fn the_token_is_asked_for_after_cors_and_not_by_probes() {
     };
     for path in ["/health", "/route", "/docs", "/nothing"] {
         for token in [None, Some("secreT")] {
-            let (status, answer) = text(server.call(ask(token, Method::GET, path)).await).await;
-            assert!(status == 401 && answer.contains("managerToken"), "{path}: {answer}");
+            let (status, response) = status_and_body(server.call(build_request(token, Method::GET, path)).await).await;
+            assert!(status == 401 && response.contains("managerToken"), "{path}: {response}");
         }
     }
-    assert_eq!(server.call(ask(Some("secret"), Method::GET, "/health")).await.status(), StatusCode::OK);
-    let preflight = server.call(ask(None, Method::OPTIONS, "/message/send")).await;
+    assert_eq!(server.call(build_request(Some("secret"), Method::GET, "/health")).await.status(), StatusCode::OK);
+    let preflight = server.call(build_request(None, Method::OPTIONS, "/message/send")).await;
     assert_eq!(preflight.status(), StatusCode::NO_CONTENT);
     assert_eq!(preflight.headers()["access-control-allow-origin"], "*");
     assert_eq!(preflight.headers()["access-control-allow-methods"], "POST, OPTIONS, GET, PUT,DELETE,PATCH");
@@ -156,146 +156,156 @@ async fn the_token_is_asked_for_after_cors_and_not_by_probes() {
 
 /// Browsers cannot send the header `token`, but ask for a password when the server wants one.
 #[tokio::test]
-async fn people_read_the_docs_with_the_token_as_password() {
-    let server = server(Config { manager_token: wk_config::Secret::new("sec:ret"), ..config() });
-    let ask = async |path: &str, login: &str| {
-        let request = Request::builder().uri(path).header(header::AUTHORIZATION, format!("Basic {}", STANDARD.encode(login)));
-        let answer = server.call(request.body(Body::empty()).unwrap()).await;
-        (answer.status().as_u16(), answer.headers().contains_key(header::WWW_AUTHENTICATE))
+async fn docs_accept_token_as_basic_auth_password() {
+    let server = test_server(Config { manager_token: wk_config::Secret::new("sec:ret"), ..test_config() });
+    let get_status = async |path: &str, credentials: &str| {
+        let request = Request::builder().uri(path).header(header::AUTHORIZATION, format!("Basic {}", STANDARD.encode(credentials)));
+        let response = server.call(request.body(Body::empty()).unwrap()).await;
+        (response.status().as_u16(), response.headers().contains_key(header::WWW_AUTHENTICATE))
     };
     for path in ["/docs/", "/docs/openapi.json", "/docs/swagger-ui.css"] {
-        assert_eq!((ask(path, "me:sec:ret").await, ask(path, ":sec:ret").await), ((200, false), (200, false)), "{path}");
-        assert_eq!((ask(path, "me:no").await, ask(path, "sec:ret").await, ask(path, "").await), ((401, true), (401, true), (401, true)));
+        assert_eq!((get_status(path, "me:sec:ret").await, get_status(path, ":sec:ret").await), ((200, false), (200, false)), "{path}");
+        assert_eq!(
+            (get_status(path, "me:no").await, get_status(path, "sec:ret").await, get_status(path, "").await),
+            ((401, true), (401, true), (401, true))
+        );
     }
-    assert_eq!(ask("/route", "me:sec:ret").await, (401, false), "other sites could misuse the password");
+    assert_eq!(get_status("/route", "me:sec:ret").await, (401, false), "other sites could misuse the password");
 }
 
 #[tokio::test]
-async fn a_packed_body_is_called_so() {
-    let server = server(config());
+async fn gzip_body_error_names_the_encoding() {
+    let server = test_server(test_config());
     let post = async |body: &'static [u8]| {
         let request = Request::post("/user/token").header(header::CONTENT_ENCODING, "gzip").body(Body::from(body)).unwrap();
-        text(server.call(request).await).await
+        status_and_body(server.call(request).await).await
     };
-    let (status, answer) = post(b"\x1f\x8b\x08\0\0\0\0\0\0\x03").await;
-    assert!(status == 400 && answer.contains("Compressed bodies are not read"), "{answer}");
-    assert_eq!(post(br#"{"uid":"u1","token":"t"}"#).await, (200, OK.into()), "it was plain all the same");
+    let (status, response) = post(b"\x1f\x8b\x08\0\0\0\0\0\0\x03").await;
+    assert!(status == 400 && response.contains("Compressed bodies are not read"), "{response}");
+    assert_eq!(post(br#"{"uid":"u1","token":"t"}"#).await, (200, OK_BODY.into()), "it was plain all the same");
 }
 
 #[tokio::test]
-async fn requests_are_taken_only_while_admitted() {
-    let mut server = server(config());
-    server.api.gate = Gate::default();
-    server.router = business(server.api.clone());
-    let refused = |server: &Server| {
+async fn requests_are_accepted_only_while_admitted() {
+    let mut test_server = test_server(test_config());
+    test_server.api.gate = AdmissionGate::default();
+    test_server.router = checked_business_router(test_server.api.clone());
+    let refused = |test_server: &TestServer| {
         let request = Request::builder().uri("/route").body(Body::empty()).unwrap();
-        let router = server.router.clone();
+        let router = test_server.router.clone();
         async move {
             let response = router.oneshot(request).await.unwrap();
             assert_eq!(response.headers()[header::RETRY_AFTER], "1");
-            text(response).await
+            status_and_body(response).await
         }
     };
-    assert_eq!(refused(&server).await, (503, r#"{"msg":"server is starting","status":503}"#.into()));
-    let (status, body) = server.get("/readyz").await;
+    assert_eq!(refused(&test_server).await, (503, r#"{"msg":"server is starting","status":503}"#.into()));
+    let (status, body) = test_server.get("/readyz").await;
     assert_eq!((status, body.contains("node table")), (503, true));
-    assert_eq!(server.get("/healthz").await.0, 200);
-    server.api.gate.open();
-    assert_eq!(server.get("/route").await.0, 200);
-    server.api.gate.quiesce();
-    assert_eq!(refused(&server).await, (503, r#"{"msg":"server is stopping","status":503}"#.into()));
-    assert!(server.api.registry.gather().contains("wk_api_unavailable_total{reason=\"quiescing\"} 1"));
-    assert_eq!(server.api.bounds.requests(), 0);
+    assert_eq!(test_server.get("/healthz").await.0, 200);
+    test_server.api.gate.open();
+    assert_eq!(test_server.get("/route").await.0, 200);
+    test_server.api.gate.quiesce();
+    assert_eq!(refused(&test_server).await, (503, r#"{"msg":"server is stopping","status":503}"#.into()));
+    assert!(test_server.api.registry.gather().contains("wk_api_unavailable_total{reason=\"quiescing\"} 1"));
+    assert_eq!(test_server.api.request_limits.in_flight(), 0);
 }
 
 #[tokio::test]
-async fn addresses() {
-    let server = server(config());
-    let outside = r#"{"tcp_addr":"1.2.3.4:5100","ws_addr":"ws://1.2.3.4:5200","wss_addr":""}"#;
-    assert_eq!(server.get("/route?uid=x").await, (200, outside.into()));
-    let sealed = self::server(wk_business::config::Config { tls_addr: "im.example.com:5110".into(), ..config() });
-    assert!(sealed.get("/route").await.1.ends_with(r#""wss_addr":"","tls_addr":"im.example.com:5110"}"#));
-    let inside = r#"{"tcp_addr":"10.0.0.1:5100","ws_addr":"","wss_addr":""}"#;
-    assert_eq!(server.get("/route?intranet=1").await, (200, inside.into()));
+async fn route_returns_public_or_intranet_addresses() {
+    let server = test_server(test_config());
+    let public = r#"{"tcp_addr":"1.2.3.4:5100","ws_addr":"ws://1.2.3.4:5200","wss_addr":""}"#;
+    assert_eq!(server.get("/route?uid=x").await, (200, public.into()));
+    let tls_server = self::test_server(wk_business::config::Config { tls_addr: "im.example.com:5110".into(), ..test_config() });
+    assert!(tls_server.get("/route").await.1.ends_with(r#""wss_addr":"","tls_addr":"im.example.com:5110"}"#));
+    let intranet = r#"{"tcp_addr":"10.0.0.1:5100","ws_addr":"","wss_addr":""}"#;
+    assert_eq!(server.get("/route?intranet=1").await, (200, intranet.into()));
     let batch = r#"[{"tcp_addr":"10.0.0.1:5100","ws_addr":"","wss_addr":"","uids":["a","b"]}]"#;
     assert_eq!(server.post("/route/batch?intranet=1", r#"["a","b"]"#).await, (200, batch.into()));
 }
 
 #[tokio::test]
-async fn health_tells_whether_the_cluster_answers() {
-    let server = server(config());
+async fn health_reflects_cluster_availability() {
+    let server = test_server(test_config());
     assert_eq!(server.get("/health").await, (200, r#"{"status":"ok"}"#.into()));
-    server.fake.fails.store(true, Ordering::Relaxed);
+    server.fake.should_fail.store(true, Ordering::Relaxed);
     assert_eq!(server.get("/health").await, (500, r#"{"status":"error","message":"slot not ready"}"#.into()));
 }
 
 #[tokio::test]
-async fn bodies_are_bounded() {
-    let server = server(config());
+async fn rejects_body_over_limit() {
+    let server = test_server(test_config());
     let (status, body) = server.post("/message/send", &"x".repeat(limits::BODY_BYTES_MAX + 1)).await;
     assert_eq!((status, body.as_str()), (413, r#"{"msg":"request body is too large","status":413}"#));
 }
 
 #[tokio::test]
-async fn a_large_request_makes_no_other_wait() {
-    let server = server(config());
+async fn large_body_parsing_does_not_block_the_runtime() {
+    let server = test_server(test_config());
     let numbers = |value: &str| format!(r#"{{"channel_id":"b","channel_type":1,"payload":[{}7]}}"#, format!("{value},").repeat(2_000_000));
     let (bytes, others) = (numbers("7"), numbers("256"));
     // All requests share one thread. This counter shows that it is not blocked while a large body is parsed.
-    let (mut turns, mut tick) = (0, tokio::time::interval(Duration::from_millis(1)));
+    let (mut ticks, mut tick) = (0, tokio::time::interval(Duration::from_millis(1)));
     let large = async { (server.post("/message/send", &bytes).await, server.post("/message/send", &others).await) };
     tokio::pin!(large);
     let (too_large, too_many) = loop {
         // Cancel-safe: at most one tick is lost.
         tokio::select! {
-            answers = &mut large => break answers,
-            _ = tick.tick() => turns += 1,
+            responses = &mut large => break responses,
+            _ = tick.tick() => ticks += 1,
         }
     };
     assert_eq!(too_large, refusal("payload过大！"));
     assert_eq!(too_many, refusal("at most 500000 values in one request: send long lists in parts"));
-    assert!(turns > 1, "{turns}");
+    assert!(ticks > 1, "{ticks}");
 }
 
 #[tokio::test]
-async fn without_a_token_no_page_of_another_site_reads_what_this_machine_may() {
-    let ask = async |token: &str, path: &str, origin: &str| {
-        let server = server(Config { manager_token: wk_config::Secret::new(token), ..config() });
+async fn foreign_origin_is_forbidden_without_token() {
+    let get_status = async |token: &str, path: &str, origin: &str| {
+        let server = test_server(Config { manager_token: wk_config::Secret::new(token), ..test_config() });
         let request = Request::builder().uri(path).header("host", "localhost:5001").header("token", "boss").header("origin", origin);
         server.call(request.body(Body::empty()).unwrap()).await.status().as_u16()
     };
-    let (here, elsewhere) = ("http://localhost:3000", "https://evil.example");
-    assert_eq!([ask("", "/user/systemuids", here).await, ask("", "/user/systemuids", elsewhere).await], [200, 403]);
-    assert_eq!([ask("", "/route", elsewhere).await, ask("", "/healthz", elsewhere).await], [200, 200], "clients are pages too");
-    assert_eq!(ask("boss", "/user/systemuids", elsewhere).await, 200, "a page that has the token");
+    let (local_origin, foreign_origin) = ("http://localhost:3000", "https://evil.example");
+    assert_eq!(
+        [get_status("", "/user/systemuids", local_origin).await, get_status("", "/user/systemuids", foreign_origin).await],
+        [200, 403]
+    );
+    assert_eq!(
+        [get_status("", "/route", foreign_origin).await, get_status("", "/healthz", foreign_origin).await],
+        [200, 200],
+        "clients are pages too"
+    );
+    assert_eq!(get_status("boss", "/user/systemuids", foreign_origin).await, 200, "a page that has the token");
 }
 
 /// A body that sends its first bytes and then never continues.
-fn hanging(first: &Bytes) -> Body {
+fn stalled_body(first: &Bytes) -> Body {
     let first = futures_util::stream::iter([Ok::<_, std::io::Error>(first.clone())]);
     Body::from_stream(futures_util::StreamExt::chain(first, futures_util::stream::pending()))
 }
 
 /// Clients and proxies that stream a body do not announce its size.
 #[tokio::test]
-async fn bodies_take_room_as_they_come() {
-    let server = server(config());
+async fn body_memory_is_reserved_as_bytes_arrive() {
+    let server = test_server(test_config());
     let post = |body| server.call(Request::post("/conversation/sync").body(body).unwrap());
     let small = || Body::from_stream(futures_util::stream::iter([Ok::<_, std::io::Error>(r#"{"uid":"u1","msg_count":1}"#)]));
-    let mut open = Vec::new();
-    let mut open_many = |count, first: &Bytes| {
+    let mut pending = Vec::new();
+    let mut start_stalled = |count, first: &Bytes| {
         for _ in 0..count {
-            let mut request = Box::pin(post(hanging(first)));
+            let mut request = Box::pin(post(stalled_body(first)));
             assert!(futures_util::FutureExt::now_or_never(&mut request).is_none(), "it waits for its body");
-            open.push(request);
+            pending.push(request);
         }
     };
-    open_many(200, &Bytes::from_static(b"{"));
-    assert_eq!(text(post(small()).await).await, (200, "[]".to_owned()));
+    start_stalled(200, &Bytes::from_static(b"{"));
+    assert_eq!(status_and_body(post(small()).await).await, (200, "[]".to_owned()));
     let largest = Bytes::from(vec![b' '; limits::BODY_BYTES_MAX]);
-    open_many(limits::BODIES_BYTES_MAX / limits::BODY_BYTES_MAX - 1, &largest);
+    start_stalled(limits::BODY_BUDGET_BYTES / limits::BODY_BYTES_MAX - 1, &largest);
     assert_eq!(post(small()).await.status(), StatusCode::OK);
-    assert_eq!(post(hanging(&largest)).await.status(), StatusCode::SERVICE_UNAVAILABLE);
-    drop(open);
+    assert_eq!(post(stalled_body(&largest)).await.status(), StatusCode::SERVICE_UNAVAILABLE);
+    drop(pending);
     assert_eq!(post(Body::from(largest)).await.status(), StatusCode::BAD_REQUEST, "there is room again");
 }

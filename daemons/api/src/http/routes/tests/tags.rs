@@ -1,11 +1,11 @@
 //! Tests the routes for tags (cached receivers of channels). The fake channel worker has one tag, for the group `g`.
 
-use super::monitor::watched;
+use super::monitor::monitored_server;
 use super::*;
 
-pub(super) fn tags(request: &worker::TagsRequest) -> Vec<worker::Tag> {
+pub(super) fn fake_tags(request: &worker::TagsRequest) -> Vec<worker::Tag> {
     let channel = pb::ChannelRef { id: "g".into(), r#type: 2 };
-    let is_wanted = request.channel.as_ref().is_none_or(|wanted| *wanted == channel);
+    let is_match = request.channel.as_ref().is_none_or(|filter| *filter == channel);
     let tag = worker::Tag {
         channel: Some(channel),
         uids: vec!["u1".into(), "u2".into()],
@@ -14,12 +14,12 @@ pub(super) fn tags(request: &worker::TagsRequest) -> Vec<worker::Tag> {
         used_at_ms: 60_000,
         ..Default::default()
     };
-    is_wanted.then_some(tag).into_iter().collect()
+    is_match.then_some(tag).into_iter().collect()
 }
 
 #[tokio::test]
-async fn a_tag_is_found_by_its_channel_and_its_key() {
-    let (server, node) = watched("");
+async fn tag_is_found_by_channel_or_key() {
+    let (server, monitor) = monitored_server("");
     let (status, by_channel) = server.get("/tag?channel_id=g&channel_type=2").await;
     let tag: serde_json::Value = serde_json::from_str(&by_channel).unwrap();
     assert_eq!((status, &tag["key"], &tag["get_count"]), (200, &"0267".into(), &3.into()));
@@ -35,14 +35,14 @@ async fn a_tag_is_found_by_its_channel_and_its_key() {
     assert_eq!((&all[0]["last_get_at"], &all[0]["expire_at"]), (&"1970-01-01 00:01".into(), &"1970-01-01 00:21".into()));
     assert_eq!(server.get("/tags?tag_key=x").await, (200, "[]".into()));
     assert_eq!(server.get("/tags?node_id=7").await, refusal("node not found"));
-    assert_eq!(server.post("/tag/remove", r#"{"tag_key":"0267"}"#).await, (200, OK.into()));
-    assert_eq!(server.post("/tag/remove", r#"{"tag_key":"x"}"#).await, (200, OK.into()));
-    assert_eq!(*node.dropped.lock(), ["g"]);
+    assert_eq!(server.post("/tag/remove", r#"{"tag_key":"0267"}"#).await, (200, OK_BODY.into()));
+    assert_eq!(server.post("/tag/remove", r#"{"tag_key":"x"}"#).await, (200, OK_BODY.into()));
+    assert_eq!(*monitor.dropped_tags.lock(), ["g"]);
 }
 
 #[tokio::test]
-async fn a_tag_names_who_gets_a_message_to_online_users() {
-    let server = server(config());
+async fn tag_key_selects_receivers_of_online_command() {
+    let server = test_server(test_config());
     let body = r#"{"channel_id":"systemcmdonline","channel_type":8,"payload":"eA==","tag_key":"0267","header":{"no_persist":1}}"#;
     assert_eq!(server.post("/message/send", body).await.0, 200);
     let sent = server.fake.sent.lock().remove(0);

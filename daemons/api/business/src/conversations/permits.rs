@@ -1,0 +1,189 @@
+//! State shared by reads of conversations. Permits limit parallel reads, so that many users who reconnect at once do not slow down messages. The
+//! order of a user's conversations is cached, so that no conversation is skipped between two pages.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use tokio::sync::{MutexGuard, Semaphore};
+use wk_telemetry::IntCounter;
+use wk_types::{BUCKETS, Bucket, ChannelKey};
+
+use crate::limits::{CONCURRENT_SYNCS_MAX, ORDER_CACHE_CHANNELS_MAX, ORDER_CACHE_TTL};
+use crate::memory_budget;
+
+/// Shared by all requests. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct ReadPermits(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    semaphore: Arc<Semaphore>,
+    /// One lock for each bucket of users. So each user has one read at a time, and memory does not grow with the number of users. The last lock is
+    /// for [`ReadPermits::acquire_for_scan`].
+    user_locks: Box<[tokio::sync::Mutex<()>]>,
+    /// Locked for a few instructions only.
+    order_cache: Mutex<OrderCache>,
+    truncated: IntCounter,
+}
+
+/// Permit to read. Other requests wait until it is dropped.
+#[derive(Debug)]
+pub struct ReadPermit<'a> {
+    _user_guard: MutexGuard<'a, ()>,
+    _permit: Arc<memory_budget::YieldablePermit>,
+}
+
+impl ReadPermits {
+    /// `truncated` counts reads that leave conversations out.
+    pub fn new(truncated: IntCounter) -> Self {
+        let user_locks = (0..=BUCKETS).map(|_| tokio::sync::Mutex::new(())).collect();
+        Self(Arc::new(Shared {
+            semaphore: Arc::new(Semaphore::new(CONCURRENT_SYNCS_MAX)),
+            user_locks,
+            order_cache: Mutex::default(),
+            truncated,
+        }))
+    }
+
+    /// Waits for a permit. The user's own lock comes first, so that waiting requests of one user take no permits from others.
+    ///
+    /// # Cancel safety
+    /// Cancelling gives the place in the queue back.
+    pub async fn acquire(&self, uid: &str) -> ReadPermit<'_> {
+        self.acquire_stripe(Bucket::for_key(uid).index()).await
+    }
+
+    /// Waits for the permit of lists and searches over all data. These run one at a time, so that users can still read.
+    ///
+    /// # Cancel safety
+    /// Same as [`ReadPermits::acquire`].
+    pub async fn acquire_for_scan(&self) -> ReadPermit<'_> {
+        self.acquire_stripe(BUCKETS).await
+    }
+
+    async fn acquire_stripe(&self, stripe: u16) -> ReadPermit<'_> {
+        let user_guard = self.0.user_locks[usize::from(stripe)].lock().await;
+        let permit = Arc::clone(&self.0.semaphore).acquire_owned().await.expect("the semaphore is never closed");
+        ReadPermit { _user_guard: user_guard, _permit: memory_budget::YieldablePermit::new(permit) }
+    }
+
+    /// Caches the order of a user's conversations for the next pages. `cache_key` identifies the user, the filters and the page size.
+    pub fn cache_order(&self, cache_key: &str, order: Vec<ChannelKey>) {
+        self.0.order_cache.lock().put(cache_key, order.into(), Instant::now());
+    }
+
+    /// Returns the order that an earlier page has cached.
+    pub fn cached_order(&self, cache_key: &str) -> Option<Arc<[ChannelKey]>> {
+        self.0.order_cache.lock().get(cache_key, Instant::now())
+    }
+
+    /// Counts a read that leaves conversations out.
+    pub fn count_truncated(&self) {
+        self.0.truncated.inc();
+    }
+}
+
+/// Cached orders, limited by age and by the total number of channels. An empty order counts as one channel.
+#[derive(Debug, Default)]
+struct OrderCache {
+    by_key: HashMap<Box<str>, (Instant, Arc<[ChannelKey]>)>,
+    /// Sorted by age. A replaced order stays here until it expires.
+    expiry_queue: VecDeque<(Instant, Box<str>)>,
+    channel_count: usize,
+}
+
+impl OrderCache {
+    fn put(&mut self, key: &str, order: Arc<[ChannelKey]>, now: Instant) {
+        self.remove(key);
+        self.channel_count += order.len().max(1);
+        self.by_key.insert(key.into(), (now, order));
+        self.expiry_queue.push_back((now, key.into()));
+        self.evict(now);
+    }
+
+    fn get(&mut self, key: &str, now: Instant) -> Option<Arc<[ChannelKey]>> {
+        self.evict(now);
+        self.by_key.get(key).map(|(_, order)| Arc::clone(order))
+    }
+
+    /// Drops expired orders, and the oldest ones while there are too many channels. If a user's order was dropped, the conversations are sorted again
+    /// for the next page.
+    fn evict(&mut self, now: Instant) {
+        while let Some((queued_at, key)) = self.expiry_queue.front() {
+            if self.channel_count <= ORDER_CACHE_CHANNELS_MAX && now.saturating_duration_since(*queued_at) < ORDER_CACHE_TTL {
+                return;
+            }
+            let (queued_at, key) = (*queued_at, key.clone());
+            if self.by_key.get(&key).is_some_and(|(stored_at, _)| *stored_at == queued_at) {
+                self.remove(&key);
+            }
+            self.expiry_queue.pop_front();
+        }
+    }
+
+    fn remove(&mut self, key: &str) {
+        if let Some((_, order)) = self.by_key.remove(key) {
+            self.channel_count -= order.len().max(1);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use wk_types::ChannelType;
+
+    use super::*;
+
+    fn order(channels: usize) -> Arc<[ChannelKey]> {
+        (0..channels).map(|n| ChannelKey::new(n.to_string(), ChannelType::GROUP)).collect()
+    }
+
+    #[test]
+    fn cached_orders_expire() {
+        let (mut cache, start) = (OrderCache::default(), Instant::now());
+        cache.put("a", order(3), start);
+        cache.put("a", order(2), start + ORDER_CACHE_TTL / 2);
+        cache.put("b", order(1), start + ORDER_CACHE_TTL / 2);
+        assert_eq!(cache.channel_count, 3);
+        // The first order of "a" has expired, the second has not.
+        assert_eq!(cache.get("a", start + ORDER_CACHE_TTL).map(|order| order.len()), Some(2));
+        assert_eq!(cache.get("a", start + ORDER_CACHE_TTL * 2), None);
+        assert_eq!((cache.channel_count, cache.by_key.len(), cache.expiry_queue.len()), (0, 0, 0));
+    }
+
+    #[test]
+    fn oldest_order_is_evicted_over_channel_limit() {
+        let (mut cache, now) = (OrderCache::default(), Instant::now());
+        let third = ORDER_CACHE_CHANNELS_MAX / 3;
+        for uid in ["a", "b", "c", "d"] {
+            cache.put(uid, order(third), now);
+        }
+        assert_eq!(cache.get("a", now), None);
+        assert!(cache.get("b", now).is_some() && cache.channel_count <= ORDER_CACHE_CHANNELS_MAX);
+    }
+
+    #[tokio::test]
+    async fn each_user_holds_one_permit_at_a_time() {
+        let permits = ReadPermits::new(wk_telemetry::Metrics::new().counter("wk_test_cut_total", "For a test."));
+        let first = permits.acquire("a").await;
+        let second = tokio::time::timeout(Duration::from_millis(20), permits.acquire("a")).await;
+        assert!(second.is_err(), "the first one reads");
+        drop(permits.acquire("b").await);
+        drop(first);
+        drop(permits.acquire("a").await);
+    }
+
+    #[tokio::test]
+    async fn scan_permit_blocks_only_other_scans() {
+        let permits = ReadPermits::new(wk_telemetry::Metrics::new().counter("wk_test_cut_total", "For a test."));
+        let _scan = permits.acquire_for_scan().await;
+        for bucket in 0..BUCKETS {
+            drop(permits.acquire_stripe(bucket).await);
+        }
+        assert!(tokio::time::timeout(Duration::from_millis(20), permits.acquire_for_scan()).await.is_err(), "one at a time");
+    }
+}

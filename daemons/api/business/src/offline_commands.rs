@@ -1,0 +1,138 @@
+//! Offline commands: command messages that are kept until their user fetches them (`docs/protocol/semantics.md` §9).
+//!
+//! There is no queue. The waiting commands are those above the user's position in the command logs of the user's channels. Each response is stored as
+//! a *sync record*. An acknowledgement moves the user's positions to those of one record, so only commands that a device has received are acknowledged.
+
+use futures_util::{StreamExt as _, stream};
+use wk_proto::cluster::v1 as pb;
+use wk_proto::cluster::v1::command::Change;
+use wk_types::ChannelKey;
+use wk_types::channel::CMD_SUFFIX;
+use wk_types::limits::ID_BYTES_MAX;
+
+use crate::access::{is_receiver_of, to_unavailable};
+use crate::conversations::{ConversationPager, READ_FAILED, ReadPermits, changed_conversations, head_query, read_recent, with_channel_key};
+use crate::dto::{CommandSync, CommandSyncAck, MessageResp, Status};
+use crate::error::{ApiError, internal_error};
+use crate::events::view::{fill_stream_state, stream_messages};
+use crate::history::channel_ref;
+use crate::limits::{COMMAND_LOG_CONCURRENCY, COMMAND_SYNC_CHANNELS_MAX, CONVERSATIONS_PAGE, SYNC_LIMIT_MAX};
+use crate::node::{Node, NodeError};
+use crate::{history, memory_budget};
+
+const KIND_COMMANDS: i32 = pb::Kinds::Commands as i32;
+const MESSAGES_READ_FAILED: &str = "获取最近消息失败！";
+/// Default number of commands in a response.
+const LIMIT_DEFAULT: u64 = 200;
+
+/// `POST /message/sync`: returns the oldest commands without an acknowledgement, channel by channel.
+pub async fn sync(node: &dyn Node, permits: &ReadPermits, request: CommandSync) -> Result<Vec<MessageResp>, ApiError> {
+    sync_inner(node, permits, request, false).await
+}
+
+/// Like [`sync`], for requests of users: returns only commands of channels from which the user still receives. A stored conversation alone does not
+/// prove that.
+pub async fn sync_for_user(node: &dyn Node, permits: &ReadPermits, request: CommandSync) -> Result<Vec<MessageResp>, ApiError> {
+    sync_inner(node, permits, request, true).await
+}
+
+async fn sync_inner(
+    node: &dyn Node,
+    permits: &ReadPermits,
+    request: CommandSync,
+    check_membership: bool,
+) -> Result<Vec<MessageResp>, ApiError> {
+    if request.uid.trim().is_empty() {
+        return Err(ApiError::bad_request("用户uid不能为空！"));
+    }
+    let Ok(limit) = u64::try_from(request.limit) else { return Err(ApiError::bad_request("limit不能为负数！")) };
+    let limit = if limit == 0 { LIMIT_DEFAULT } else { limit.min(SYNC_LIMIT_MAX) };
+    let _permit = permits.acquire(&request.uid).await;
+    let mut pending = pending_logs(node, &request.uid).await.map_err(|err| internal_error(READ_FAILED, &err))?;
+    if check_membership {
+        let channels: Vec<_> = pending.iter().map(|(log, _)| ChannelKey::new(log.routing_id(), log.kind)).collect();
+        let mut is_receiver = is_receiver_of(node, &request.uid, &channels, false).await.map_err(to_unavailable(READ_FAILED))?.into_iter();
+        pending.retain(|_| is_receiver.next() == Some(true));
+    }
+    let (messages, positions) = read_commands(node, pending, limit).await.map_err(|err| internal_error(MESSAGES_READ_FAILED, &err))?;
+    if !positions.is_empty() {
+        let record_sync = Change::Offer(pb::Offer { uid: request.uid.clone(), channels: positions });
+        match propose(node, request.uid, record_sync).await {
+            // Return the commands anyway. Without a sync record, the next request returns them again.
+            Err(NodeError::DiskFull) => tracing::debug!("an offer was not stored"),
+            result => result.map_err(|err| internal_error(MESSAGES_READ_FAILED, &err))?,
+        }
+    }
+    Ok(messages)
+}
+
+/// `POST /message/syncack`: acknowledges the sync record whose last or largest sequence equals `last_message_seq`. If no record matches, it acknowledges the
+/// oldest one. Without any record, it succeeds and changes nothing.
+pub async fn acknowledge(node: &dyn Node, request: CommandSyncAck) -> Result<Status, ApiError> {
+    if request.uid.trim().is_empty() {
+        return Err(ApiError::bad_request("用户UID不能为空！"));
+    }
+    if request.last_message_seq == 0 {
+        return Err(ApiError::bad_request("最后一次messageSeq不能为0！"));
+    }
+    if request.uid.len() > ID_BYTES_MAX {
+        return Ok(Status::OK);
+    }
+    let seq = u32::try_from(request.last_message_seq).unwrap_or(u32::MAX);
+    let ack = Change::Ack(pb::Ack { uid: request.uid.clone(), seq });
+    propose(node, request.uid, ack).await.map_err(|err| internal_error("消息同步回执失败！", &err))?;
+    Ok(Status::OK)
+}
+
+async fn propose(node: &dyn Node, uid: String, change: Change) -> Result<(), NodeError> {
+    node.propose(vec![pb::Command { routing_id: uid, change: Some(change) }]).await
+}
+
+/// Finds the command logs with messages above the user's position. Returns each log with this position.
+async fn pending_logs(node: &dyn Node, uid: &str) -> Result<Vec<(ChannelKey, u32)>, NodeError> {
+    let to_command_log = |(channel, row): (ChannelKey, pb::Conversation)| {
+        (ChannelKey::new(format!("{}{CMD_SUFFIX}", channel.id), channel.kind), row.commands)
+    };
+    let (kinds, conversations_max) = (KIND_COMMANDS, CONVERSATIONS_PAGE);
+    if let Some(changed) =
+        changed_conversations(node, pb::NewsRequest { uid: uid.to_owned(), kinds, conversations_max, ..Default::default() }).await?
+    {
+        return Ok(changed.into_iter().filter_map(|changed| with_channel_key(changed.conversation?)).map(to_command_log).collect());
+    }
+    let has_new_commands = |((_, floor), recent): &((ChannelKey, u32), pb::Recent)| recent.head.is_some_and(|head| head.last > *floor);
+    let (mut pages, mut pending) = (ConversationPager::new(node, uid), Vec::new());
+    while let Some(rows) = pages.next_page().await? {
+        let logs: Vec<_> = rows.into_iter().filter(|(_, row)| row.kinds & KIND_COMMANDS != 0).map(to_command_log).collect();
+        let heads = read_recent(node, &logs, |(channel, floor)| head_query("", channel, *floor), 0).await?;
+        pending.extend(logs.into_iter().zip(heads).filter(has_new_commands).map(|(to_command_log, _)| to_command_log));
+    }
+    Ok(pending)
+}
+
+/// Reads the oldest messages of these logs, at most `limit` in total. Also returns the last sequence that was read in each log.
+async fn read_commands(
+    node: &dyn Node,
+    pending: Vec<(ChannelKey, u32)>,
+    limit: u64,
+) -> Result<(Vec<MessageResp>, Vec<pb::Position>), NodeError> {
+    let limit = usize::try_from(limit).unwrap_or(usize::MAX);
+    let read = |(channel, floor): (ChannelKey, u32)| async move {
+        let page = history::read_oldest(node, &channel, u64::from(floor) + 1, limit).await;
+        page.map(|page| (channel, page))
+    };
+    let mut pages = stream::iter(pending).map(read).buffered(COMMAND_LOG_CONCURRENCY);
+    let mut messages = Vec::new();
+    let mut positions = Vec::new();
+    let mut bytes = 0;
+    while messages.len() < limit && positions.len() < COMMAND_SYNC_CHANNELS_MAX && bytes < memory_budget::response_bytes_max() {
+        let Some(page) = pages.next().await else { break };
+        let (channel, mut page) = page?;
+        page.truncate(limit - messages.len());
+        let Some(last) = page.last() else { continue };
+        positions.push(pb::Position { channel: Some(channel_ref(&channel)), seq: u32::try_from(last.message_seq).unwrap_or(u32::MAX) });
+        fill_stream_state(node, stream_messages(&channel, &mut page).collect(), "").await?;
+        bytes += page.iter().map(|message| message.payload.len()).sum::<usize>();
+        messages.extend(page);
+    }
+    Ok((messages, positions))
+}

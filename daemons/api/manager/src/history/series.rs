@@ -1,0 +1,185 @@
+//! Series of the history. Each has one number for each sample.
+
+use wk_types::{Daemon, Pool};
+
+/// Number of columns in a row of the ring. Some are free for new series.
+pub(crate) const COLUMNS: usize = 40;
+
+/// A series. Its number is its column, and must never get another meaning (`docs/storage.md` §6).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub(crate) enum Series {
+    /// Client connections.
+    Clients = 0,
+    /// SENDs per second.
+    Sends = 1,
+    /// RECVs per second.
+    Deliveries = 2,
+    /// Connections that this node closed although their clients wanted to keep them: they were too slow, or their gateway ended.
+    Dropped = 3,
+    /// Median time from SEND to SENDACK. Unit: s.
+    AckMedian = 4,
+    /// 99th percentile of the time from SEND to SENDACK. Unit: s.
+    AckP99 = 5,
+    /// SENDs that failed because of a timeout.
+    TimedOutSends = 6,
+    /// Connections accepted per second.
+    Accepted = 7,
+    /// Bytes per second from clients.
+    BytesIn = 8,
+    /// Bytes per second to clients.
+    BytesOut = 9,
+    /// Messages stored per second.
+    Stored = 10,
+    /// Size of both databases. Unit: bytes.
+    DatabaseSize = 11,
+    /// Free space on the data disk. Unit: bytes.
+    DiskFree = 12,
+    /// Time of one sync of the log. Unit: s.
+    SyncTime = 13,
+    /// Requests to the HTTP API per second.
+    Requests = 14,
+    /// Requests per second that failed, or were rejected because the node was unavailable.
+    FailedRequests = 15,
+    /// Messages that wait for webhooks.
+    WebhookBacklog = 16,
+    /// Disk usage of the node: data, raft log, and log files of processes. Unit: bytes.
+    NodeDiskUsage = 17,
+    /// Size of the data disk. Unit: bytes.
+    DiskSize = 18,
+    /// Disk usage of all files on the data disk. Unit: bytes.
+    DiskUsed = 19,
+    /// Memory of all processes of a daemon, in the order of [`DAEMONS`]. Unit: bytes.
+    Memory = 20,
+    /// Processor time per second of all processes of a daemon, in the order of [`DAEMONS`]. Unit: s.
+    Cpu = 28,
+    /// Client connections of all nodes. Recorded only in a cluster.
+    ClusterClients = 36,
+    /// SENDs per second on all nodes. Recorded only in a cluster.
+    ClusterSends = 37,
+    /// RECVs per second on all nodes. Recorded only in a cluster.
+    ClusterDeliveries = 38,
+}
+
+/// Daemons in the order of their columns. There is room for one more.
+pub(crate) const DAEMONS: [Daemon; 7] = [
+    Daemon::Cluster,
+    Daemon::Gateway,
+    Daemon::Api,
+    Daemon::Worker(Pool::User),
+    Daemon::Worker(Pool::Channel),
+    Daemon::Worker(Pool::Push),
+    Daemon::PluginHost,
+];
+
+const _: () = assert!(Series::Memory as usize + DAEMONS.len() < Series::Cpu as usize);
+const _: () =
+    assert!(Series::Cpu as usize + DAEMONS.len() < Series::ClusterClients as usize && (Series::ClusterDeliveries as usize) < COLUMNS);
+
+/// Way to combine several values. It is chosen so that long charts show problems, not averages that hide them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Aggregation {
+    Min,
+    Max,
+    Mean,
+    Sum,
+}
+
+impl Series {
+    fn aggregation(column: usize) -> Aggregation {
+        match column {
+            column if [Self::Clients, Self::ClusterClients, Self::DiskFree].iter().any(|series| column == *series as usize) => {
+                Aggregation::Min
+            }
+            column if column == Self::Dropped as usize || column == Self::TimedOutSends as usize => Aggregation::Sum,
+            column if column == Self::AckP99 as usize || column == Self::WebhookBacklog as usize => Aggregation::Max,
+            _ => Aggregation::Mean,
+        }
+    }
+}
+
+/// One value for each series. `NaN`: unknown.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Values(pub [f32; COLUMNS]);
+
+impl Default for Values {
+    fn default() -> Self {
+        Self([f32::NAN; COLUMNS])
+    }
+}
+
+impl Values {
+    pub(crate) fn get(&self, series: Series) -> f32 {
+        self.0.get(series as usize).copied().unwrap_or(f32::NAN)
+    }
+
+    pub(crate) fn set(&mut self, series: Series, value: f64) {
+        self.set_at(series as usize, value);
+    }
+
+    /// Sets the value of a column. Use it for series that have a column for each daemon.
+    pub(crate) fn set_at(&mut self, column: usize, value: f64) {
+        #[expect(clippy::cast_possible_truncation, reason = "seven digits are enough for a chart")]
+        if let Some(slot) = self.0.get_mut(column) {
+            *slot = value as f32;
+        }
+    }
+
+    /// Returns the sum of a series with a column for each daemon.
+    pub(crate) fn total(&self, series: Series) -> f32 {
+        let columns = self.0.iter().skip(series as usize).take(DAEMONS.len()).filter(|value| !value.is_nan());
+        columns.copied().reduce(|a, b| a + b).unwrap_or(f32::NAN)
+    }
+
+    /// Combines several samples. Unknown values are ignored.
+    pub(crate) fn aggregate<'a>(samples: impl Iterator<Item = &'a Self> + Clone) -> Self {
+        let mut aggregated = Self::default();
+        for (column, slot) in aggregated.0.iter_mut().enumerate() {
+            let known = samples.clone().filter_map(|values| values.0.get(column).copied()).filter(|value| !value.is_nan());
+            let sum = |known: &mut dyn Iterator<Item = f32>| known.fold((0.0, 0.0), |(sum, count), value| (sum + value, count + 1.0));
+            let result = match Series::aggregation(column) {
+                Aggregation::Min => known.reduce(f32::min),
+                Aggregation::Max => known.reduce(f32::max),
+                Aggregation::Sum => known.reduce(|a, b| a + b),
+                Aggregation::Mean => Some(sum(&mut { known })).filter(|(_, count)| *count > 0.0).map(|(sum, count)| sum / count),
+            };
+            *slot = result.unwrap_or(f32::NAN);
+        }
+        aggregated
+    }
+}
+
+/// Removes the fraction of a value. Unknown values become 0.
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a float is cut to the range of the type")]
+pub(crate) fn to_u64(value: f32) -> u64 {
+    value as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn aggregation_keeps_problems_visible() {
+        let sample = |clients, dropped, sends| {
+            let mut values = Values::default();
+            values.set(Series::Clients, clients);
+            values.set(Series::Dropped, dropped);
+            values.set(Series::Sends, sends);
+            values
+        };
+        let samples = [sample(100.0, 0.0, 4.0), sample(3.0, 97.0, f64::NAN), sample(100.0, 1.0, 2.0)];
+        let aggregated = Values::aggregate(samples.iter());
+        assert_eq!([Series::Clients, Series::Dropped, Series::Sends].map(|series| aggregated.get(series)), [3.0, 98.0, 3.0]);
+        assert!(aggregated.get(Series::DatabaseSize).is_nan() && Values::aggregate([].iter()).get(Series::Clients).is_nan());
+    }
+
+    #[test]
+    fn total_sums_the_daemon_columns() {
+        let mut values = Values::default();
+        assert!(values.total(Series::Memory).is_nan());
+        values.set_at(Series::Memory as usize + 1, 5.0);
+        values.set_at(Series::Memory as usize + 6, 2.0);
+        assert_eq!(values.total(Series::Memory), 7.0);
+    }
+}

@@ -1,0 +1,189 @@
+//! State of the replicated logs: whether all replicas are complete, and which node leads. Read from the answer of the cluster daemon.
+
+use std::collections::BTreeMap;
+
+use wk_proto::cluster::v1 as pb;
+
+/// Maximum number of entries that a complete replica may lack. Under load some entries are always in flight.
+const IN_FLIGHT_ENTRIES_MAX: u64 = 1_000;
+/// A node that has not answered a leader for this time counts as unreachable. It is asked several times a second. Unit: ms.
+const UNREACHABLE_AFTER_MS: u64 = 3_000;
+
+/// State of the cluster, a log or a replica. The cluster has the state of its worst log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Health {
+    InSync,
+    /// Replicas lack entries, or are still being made.
+    Behind,
+    /// Replicas are on nodes that do not answer.
+    Unreachable,
+    /// A log has no leader, so it cannot be written.
+    Leaderless,
+}
+
+/// A replicated log in use.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Log {
+    pub(super) kind: LogKind,
+    /// Node that leads. 0: none.
+    pub(super) leader: u64,
+    pub(super) health: Health,
+    /// Nodes with a replica.
+    pub(super) nodes: Vec<u32>,
+    pub(super) entries: u64,
+    /// Number of entries that the slowest replica lacks.
+    pub(super) lag: u64,
+}
+
+/// Content of a log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum LogKind {
+    Cluster,
+    Users,
+    Messages,
+}
+
+/// A node with replicas.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Node {
+    pub(super) id: u32,
+    /// Largest number of entries that this node lacks in any log.
+    pub(super) lag: u64,
+}
+
+impl Node {
+    pub(super) fn has_id(&self, node: &u16) -> bool {
+        self.id == u32::from(*node)
+    }
+}
+
+/// State of all logs and nodes.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Replication {
+    pub(super) health: Health,
+    pub(super) nodes: Vec<Node>,
+    pub(super) logs: Vec<Log>,
+    /// Number of nodes that may still fail before a log cannot be written.
+    pub(super) tolerated_failures: usize,
+}
+
+impl Replication {
+    pub(super) fn from_status(reply: &pb::StatusReply) -> Self {
+        let mut nodes = BTreeMap::from([(reply.node_id, Node { id: reply.node_id, ..Node::default() })]);
+        let (mut logs, mut tolerated_failures) = (Vec::new(), usize::MAX);
+        for group in reply.groups.iter().filter(|group| group.open) {
+            let replicas = &group.copies;
+            let (mut health, mut lag) = (Health::InSync, 0);
+            for replica in replicas {
+                let (replica_lag, state) =
+                    (group.last_log.saturating_sub(replica.has.unwrap_or(group.last_log)), replica_health(group, replica));
+                let node = nodes.entry(replica.node).or_insert_with(|| Node { id: replica.node, ..Node::default() });
+                node.lag = node.lag.max(replica_lag);
+                (health, lag) = (health.max(state), lag.max(replica_lag));
+            }
+            let voters = replicas.iter().filter(|replica| replica.votes);
+            let (voter_count, reachable) =
+                (voters.clone().count(), voters.filter(|replica| replica_health(group, replica) != Health::Unreachable).count());
+            tolerated_failures = tolerated_failures.min(reachable.saturating_sub(voter_count / 2 + 1));
+            if group.leader == 0 {
+                health = Health::Leaderless;
+            }
+            let kind = match &*group.kind {
+                "slot" => LogKind::Users,
+                "channel" => LogKind::Messages,
+                _ => LogKind::Cluster,
+            };
+            let nodes = replicas.iter().map(|replica| replica.node).collect();
+            logs.push(Log { kind, leader: group.leader, health, nodes, entries: group.last_log, lag });
+        }
+        let health = logs.iter().map(|log| log.health).max().unwrap_or(Health::Leaderless);
+        Self {
+            health,
+            nodes: nodes.into_values().collect(),
+            logs,
+            tolerated_failures: if tolerated_failures == usize::MAX { 0 } else { tolerated_failures },
+        }
+    }
+
+    pub(super) fn is_single_node(&self) -> bool {
+        self.nodes.len() == 1
+    }
+
+    /// Counts the logs in this state.
+    pub(super) fn count_logs(&self, health: Health) -> usize {
+        self.logs.iter().filter(|log| log.health == health).count()
+    }
+}
+
+fn replica_health(group: &pb::Group, replica: &pb::Copy) -> Health {
+    match (replica.silent_ms, replica.has) {
+        (Some(silent_ms), _) if silent_ms >= UNREACHABLE_AFTER_MS => Health::Unreachable,
+        (_, Some(entries)) if group.last_log.saturating_sub(entries) > IN_FLIGHT_ENTRIES_MAX => Health::Behind,
+        _ if !replica.votes => Health::Behind,
+        _ => Health::InSync,
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    fn replica(node: u32, entries: u64, silent_ms: u64) -> pb::Copy {
+        pb::Copy { node, votes: true, has: Some(entries), silent_ms: Some(silent_ms) }
+    }
+
+    fn group(id: u64, leader: u64, replicas: Vec<pb::Copy>) -> pb::Group {
+        let kind = ["node", "slot", "channel"][usize::try_from(id).unwrap().min(2)].to_owned();
+        pb::Group { id, kind, term: 2, leader, last_log: 5_000, applied: 5_000, open: true, copies: replicas }
+    }
+
+    /// Status of three nodes. The third node has `entries` entries in each log, and has not answered for `silent_ms`.
+    pub(in super::super) fn three_nodes(entries: u64, silent_ms: u64) -> pb::StatusReply {
+        let replicas = || vec![replica(1, 5_000, 0), replica(2, 4_990, 40), replica(3, entries, silent_ms)];
+        let unused = pb::Group { id: 4, kind: "channel".into(), ..pb::Group::default() };
+        let groups = vec![group(0, 1, replicas()), group(1, 1, replicas()), group(2, 2, replicas()), unused];
+        pb::StatusReply { node_id: 1, slot_groups: 2, groups, bytes: 9, ..pb::StatusReply::default() }
+    }
+
+    #[test]
+    fn single_node_is_in_sync() {
+        let reply = pb::StatusReply { node_id: 7, groups: vec![group(0, 7, vec![replica(7, 5_000, 0)])], ..Default::default() };
+        let replication = Replication::from_status(&reply);
+        assert!(
+            replication.is_single_node() && replication.health == Health::InSync && replication.tolerated_failures == 0,
+            "{replication:?}"
+        );
+        assert_eq!(replication.nodes, [Node { id: 7, ..Node::default() }]);
+    }
+
+    #[test]
+    fn worst_replica_determines_health() {
+        let replication = |entries, silent_ms| Replication::from_status(&three_nodes(entries, silent_ms));
+        let in_sync = replication(4_800, 100);
+        assert_eq!((in_sync.health, in_sync.tolerated_failures, in_sync.logs.len()), (Health::InSync, 1, 3));
+        assert_eq!(in_sync.logs.iter().map(|log| log.leader).collect::<Vec<_>>(), [1, 1, 2]);
+        let behind = replication(100, 100);
+        assert_eq!((behind.health, behind.nodes[2].lag, behind.tolerated_failures), (Health::Behind, 4_900, 1));
+        let unreachable = replication(100, 90_000);
+        assert_eq!(
+            (unreachable.health, unreachable.tolerated_failures, unreachable.count_logs(Health::Unreachable)),
+            (Health::Unreachable, 0, 3)
+        );
+    }
+
+    #[test]
+    fn leaderless_log_is_the_worst_state() {
+        let mut reply = three_nodes(5_000, 90_000);
+        reply.groups[2].leader = 0;
+        let replication = Replication::from_status(&reply);
+        assert_eq!((replication.health, replication.count_logs(Health::Leaderless)), (Health::Leaderless, 1));
+        assert_eq!(Replication::from_status(&pb::StatusReply::default()).health, Health::Leaderless, "no log at all is no cluster");
+    }
+
+    #[test]
+    fn non_voting_replica_counts_as_behind() {
+        let mut reply = three_nodes(5_000, 0);
+        reply.groups[1].copies[2].votes = false;
+        assert_eq!(Replication::from_status(&reply).health, Health::Behind);
+    }
+}

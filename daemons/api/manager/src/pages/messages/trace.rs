@@ -1,0 +1,219 @@
+//! Builds the trace diagram of one message from the steps that the node's processes have recorded.
+
+use wk_proto::lifecycle::v1::Step;
+use wk_types::{Daemon, InstanceName, Reason};
+
+use super::super::lang::Lang;
+
+/// A step that one process has recorded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct TraceEntry {
+    pub(super) process: InstanceName,
+    pub(super) step: Step,
+    /// Time of the clock that all processes of the machine share. Unit: µs.
+    pub(super) at_us: u64,
+    pub(super) value: u32,
+}
+
+/// A row of the diagram. Positions are in percent of the whole time.
+#[derive(Debug, PartialEq)]
+pub(super) struct TraceRow {
+    pub(super) process: String,
+    pub(super) description: String,
+    pub(super) duration: String,
+    pub(super) x: String,
+    pub(super) width: String,
+    /// CSS class. `wait`: time spent waiting for the receivers' devices. `bad`: this step refused the message.
+    pub(super) class: &'static str,
+}
+
+/// Result for a message.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Outcome {
+    /// A process has recorded the message.
+    pub(super) is_traced: bool,
+    /// True if the trace includes the step `Accepted`. The times below are measured from that step.
+    pub(super) has_start: bool,
+    pub(super) refused: Option<Reason>,
+    /// Time from acceptance to the answer to the sender. Unit: µs.
+    pub(super) responded_us: Option<u64>,
+    /// Time from acceptance until it was stored. Unit: µs.
+    pub(super) stored_us: Option<u64>,
+    /// Time from acceptance to the last confirmation by a receiver. Unit: µs.
+    pub(super) received_us: Option<u64>,
+    /// Number of connections to which the message was sent.
+    pub(super) sent_conns: Option<u32>,
+    /// Number of connections that have confirmed the message.
+    pub(super) received_conns: u32,
+    /// The message was passed on to its receivers.
+    pub(super) distributed: bool,
+}
+
+/// Returns the possible previous steps. The first one that was recorded counts as the previous step.
+fn previous_steps(step: Step) -> &'static [Step] {
+    match step {
+        Step::Unspecified | Step::Accepted => &[],
+        Step::Checked => &[Step::Accepted],
+        Step::Taken => &[Step::Checked, Step::Accepted],
+        Step::Stored => &[Step::Taken],
+        Step::Decided => &[Step::Stored, Step::Taken],
+        Step::Answered => &[Step::Decided, Step::Checked, Step::Accepted],
+        Step::Distributed => &[Step::Stored, Step::Taken],
+        Step::Sent => &[Step::Distributed],
+        Step::Received => &[Step::Sent],
+    }
+}
+
+/// Returns the reason if this step has refused the message.
+fn refusal(entry: &TraceEntry) -> Option<Reason> {
+    let is_decision = matches!(entry.step, Step::Checked | Step::Decided | Step::Answered);
+    let reason = Reason(u8::try_from(entry.value).unwrap_or(u8::MAX));
+    (is_decision && !reason.is_success()).then_some(reason)
+}
+
+pub(super) fn trace_outcome(entries: &[TraceEntry]) -> Outcome {
+    let start_us = entries.iter().map(|entry| entry.at_us).min().unwrap_or(0);
+    let entries_of = |step| entries.iter().filter(move |entry| entry.step == step);
+    let elapsed_us = |step| entries_of(step).map(|entry| entry.at_us - start_us).max();
+    Outcome {
+        is_traced: !entries.is_empty(),
+        has_start: entries_of(Step::Accepted).next().is_some(),
+        refused: entries.iter().find_map(refusal),
+        responded_us: elapsed_us(Step::Answered),
+        stored_us: elapsed_us(Step::Stored),
+        received_us: elapsed_us(Step::Received),
+        sent_conns: entries_of(Step::Sent).map(|entry| entry.value).reduce(u32::saturating_add),
+        received_conns: entries_of(Step::Received).map(|entry| entry.value).sum(),
+        distributed: entries_of(Step::Distributed).next().is_some(),
+    }
+}
+
+/// Creates the rows of the diagram, one for each step, in order.
+pub(super) fn trace_rows(t: Lang, entries: &[TraceEntry], sender: &str) -> Vec<TraceRow> {
+    let mut entries = entries.to_vec();
+    entries.sort_by_key(|entry| (entry.step as i32, entry.at_us, entry.process));
+    let start_us = entries.iter().map(|entry| entry.at_us).min().unwrap_or(0);
+    let total_us = entries.iter().map(|entry| entry.at_us - start_us).max().unwrap_or(0).max(1);
+    // One decimal is enough for the diagram.
+    let percent = |us: u64| format!("{}.{}%", us * 1000 / total_us / 10, us * 1000 / total_us % 10);
+    let row = |entry: &TraceEntry| {
+        let earlier =
+            |step: &Step| entries.iter().filter(|other| other.step == *step && other.at_us <= entry.at_us).map(|other| other.at_us).max();
+        let from_us = previous_steps(entry.step).iter().find_map(earlier).unwrap_or(entry.at_us);
+        let class = match entry.step {
+            _ if refusal(entry).is_some() => "bad",
+            Step::Received => "wait",
+            _ => "",
+        };
+        TraceRow {
+            process: if entry.step == Step::Received { t.trace_devices().to_owned() } else { entry.process.to_string() },
+            description: describe_step(t, entry, sender),
+            duration: if from_us == entry.at_us { String::new() } else { format_latency(t, entry.at_us - from_us) },
+            x: percent((from_us - start_us).min(total_us * 99 / 100)),
+            width: percent((entry.at_us - from_us).max(total_us / 100)),
+            class,
+        }
+    };
+    entries.iter().map(row).collect()
+}
+
+fn describe_step(t: Lang, entry: &TraceEntry, sender: &str) -> String {
+    if let Some(reason) = refusal(entry) {
+        return t.trace_refused(format!("{}, {}", reason.0, reason.name()));
+    }
+    match entry.step {
+        Step::Accepted if entry.process.daemon == Daemon::Api => t.trace_accepted_backend(sender),
+        Step::Answered if entry.process.daemon == Daemon::Api => t.trace_backend_response().into(),
+        Step::Accepted => t.trace_accepted(sender),
+        Step::Checked => t.trace_checked(sender),
+        Step::Taken => t.trace_handed_over().into(),
+        Step::Stored => t.trace_stored().into(),
+        Step::Decided => t.trace_decided().into(),
+        Step::Answered => t.trace_response(sender),
+        Step::Distributed => t.trace_distributed(entry.value),
+        Step::Sent => t.trace_sent(entry.value),
+        Step::Received => t.trace_received(entry.value),
+        Step::Unspecified => t.trace_other().into(),
+    }
+}
+
+/// Formats a time: `3.1 ms`, `240 ms`, `1.20 s`.
+pub(super) fn format_latency(t: Lang, us: u64) -> String {
+    match us {
+        0..100_000 => t.trace_ms(format!("{}.{}", us / 1000, us % 1000 / 100)),
+        100_000..1_000_000 => t.trace_ms(us / 1000),
+        _ => t.duration(us / 1000),
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    pub(in super::super) fn entry(process: &str, step: Step, at_us: u64, value: u32) -> TraceEntry {
+        TraceEntry { process: process.parse().unwrap(), step, at_us, value }
+    }
+
+    /// The steps of a delivered message. Processes answer in any order.
+    pub(in super::super) fn full_trace() -> Vec<TraceEntry> {
+        vec![
+            entry("worker.push@0", Step::Sent, 5_000, 3),
+            entry("worker.push@0", Step::Received, 11_000, 2),
+            entry("gateway@0", Step::Accepted, 1_000, 0),
+            entry("gateway@0", Step::Answered, 4_400, 1),
+            entry("worker.user@0", Step::Checked, 1_300, 1),
+            entry("worker.channel@0", Step::Taken, 1_500, 0),
+            entry("cluster@0", Step::Stored, 4_100, 0),
+            entry("worker.channel@0", Step::Decided, 4_200, 1),
+            entry("worker.channel@0", Step::Distributed, 4_300, 4),
+        ]
+    }
+
+    #[test]
+    fn rows_follow_the_order_of_steps() {
+        let rows = trace_rows(Lang::English, &full_trace(), "ann");
+        assert_eq!(rows.len(), 9);
+        let summary: Vec<_> = rows.iter().map(|row| (&*row.process, &*row.duration, &*row.x)).collect();
+        assert_eq!(
+            summary[..4],
+            [
+                ("gateway@0", "", "0.0%"),
+                ("worker.user@0", "0.3 ms", "0.0%"),
+                ("worker.channel@0", "0.2 ms", "3.0%"),
+                ("cluster@0", "2.6 ms", "5.0%")
+            ]
+        );
+        assert_eq!((&*rows[8].duration, &*rows[8].width, rows[8].class), ("6.0 ms", "60.0%", "wait"));
+    }
+
+    #[test]
+    fn outcome_times_start_at_acceptance() {
+        let outcome = trace_outcome(&full_trace());
+        assert_eq!(
+            (outcome.stored_us, outcome.received_us, outcome.sent_conns, outcome.received_conns),
+            (Some(3_100), Some(10_000), Some(3), 2)
+        );
+        assert_eq!(outcome.refused, None);
+        assert_eq!(trace_outcome(&[]), Outcome::default());
+    }
+
+    #[test]
+    fn refusal_is_marked_in_the_trace() {
+        let entries = [
+            entry("gateway@0", Step::Accepted, 5, 0),
+            entry("worker.user@0", Step::Checked, 900, 25),
+            entry("gateway@0", Step::Answered, 950, 25),
+        ];
+        assert_eq!(trace_outcome(&entries).refused, Some(Reason::SEND_BAN));
+        let rows = trace_rows(Lang::English, &entries, "ann");
+        assert_eq!((rows[1].class, rows[2].class), ("bad", "bad"));
+    }
+
+    #[test]
+    fn partial_trace_is_rendered() {
+        let entries = [entry("worker.push@0", Step::Sent, 7, 1)];
+        let rows = trace_rows(Lang::English, &entries, "ann");
+        assert_eq!((&*rows[0].x, &*rows[0].width, &*rows[0].duration), ("0.0%", "0.0%", ""));
+        assert_eq!([0, 99_999, 250_000, 1_200_000].map(|us| format_latency(Lang::English, us)), ["0.0 ms", "99.9 ms", "250 ms", "1.20 s"]);
+    }
+}

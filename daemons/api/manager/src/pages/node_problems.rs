@@ -1,0 +1,112 @@
+//! Describes the problems of the cluster's nodes, for pages and alerts. The cluster daemon decides what is a problem (`wk.cluster.v1.NodesReply`).
+//! Does no I/O.
+
+use wk_proto::cluster::v1::{NodesReply, Trouble, TroubleKind};
+
+use super::lang::{Lang, texts};
+
+texts! {
+    node_unreachable(node) = "Node {node} is away", "节点 {node} 已离开";
+    node_lost_entries(node) = "The copy on node {node} lacks messages", "节点 {node} 上的副本缺少消息";
+    node_cannot_store(node) = "Node {node} can store nothing", "节点 {node} 无法存储数据";
+    node_refuses_clients(node) = "Clients cannot use node {node}", "客户端无法使用节点 {node}";
+    node_problem(node, details) = "Node {node}: {details}", "节点 {node}：{details}";
+    node_partitioned(node) = "Node {node} does not reach all others", "节点 {node} 无法与所有其他节点通信";
+    node_blocked(node) = "Something keeps node {node} from its work", "节点 {node} 的工作受阻";
+    nothing_is_stored = "Nothing is stored now", "目前无法存储任何数据";
+    no_node_may_fail = "Messages go on. If one more node fails, they stop.", "消息照常收发；若再有一个节点故障就会中断。";
+    one_node_may_fail = "Messages go on, and one node may fail.", "消息照常收发，还可承受一个节点故障。";
+    run_wkctl_why(process) = "On that machine, wkctl why {process} says more.", "可在该机器上运行 wkctl why {process} 了解详情。";
+    nodes_may_fail(count) = "Messages go on, and {count} nodes may fail.", "消息照常收发，还可承受 {count} 个节点故障。";
+}
+
+/// A problem of a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct NodeProblem {
+    pub node: u32,
+    /// Identifies the problem while it lasts: `process gateway@0`. The node itself uses the same key.
+    pub key: String,
+    /// True: the problem needs attention now. False: soon.
+    pub is_urgent: bool,
+    pub title: String,
+    pub text: String,
+}
+
+/// Says how many nodes may fail before messages stop.
+pub(crate) fn describe_tolerance(t: Lang, reply: &NodesReply) -> String {
+    match reply.may_fail {
+        _ if !reply.nothing_stored.is_empty() => format!("{}: {}", t.nothing_is_stored(), t.translate(&reply.nothing_stored)),
+        0 => t.no_node_may_fail().into(),
+        1 => t.one_node_may_fail().into(),
+        count => t.nodes_may_fail(count),
+    }
+}
+
+/// Returns the problems, the worst first. Leaves out the process and disk problems of the answering node, because that node reports them separately
+/// in more detail.
+pub(crate) fn list_problems(t: Lang, reply: &NodesReply) -> Vec<NodeProblem> {
+    let is_local =
+        |trouble: &&Trouble| trouble.node == reply.node && matches!(trouble.kind(), TroubleKind::Process | TroubleKind::CannotStore);
+    let mut problems: Vec<NodeProblem> = Vec::new();
+    for trouble in reply.troubles.iter().filter(|trouble| !is_local(trouble)) {
+        let problem = describe_problem(t, reply, trouble);
+        match problems.iter_mut().find(|existing| (existing.node, &existing.key) == (problem.node, &problem.key)) {
+            Some(existing) => existing.text = format!("{}; {}", existing.text, problem.text),
+            None => problems.push(problem),
+        }
+    }
+    problems
+}
+
+fn describe_problem(t: Lang, reply: &NodesReply, trouble: &Trouble) -> NodeProblem {
+    let (node, details) = (trouble.node, t.translate(&trouble.text));
+    let (key, title, text) = match trouble.kind() {
+        TroubleKind::Away => ("node", t.node_unreachable(node), describe_tolerance(t, reply)),
+        // A node that rejoins is `Cut` for a while. This state has the same key as `Away`, so that both count as one problem until the node has
+        // recovered.
+        TroubleKind::Cut => ("node", t.node_partitioned(node), details),
+        TroubleKind::Lacks => ("copy", t.node_lost_entries(node), details),
+        TroubleKind::CannotStore => ("disk", t.node_cannot_store(node), details),
+        TroubleKind::NoClients => ("clients", t.node_refuses_clients(node), details),
+        TroubleKind::Process => {
+            let process = trouble.text.split(' ').next().unwrap_or_default();
+            let (key, title) = (format!("process {process}"), t.node_problem(node, details));
+            return NodeProblem { node, key, is_urgent: true, title, text: t.run_wkctl_why(process) };
+        }
+        TroubleKind::Waits | TroubleKind::Unspecified => ("waits", t.node_blocked(node), details),
+    };
+    let is_urgent = !matches!(trouble.kind(), TroubleKind::Cut | TroubleKind::Waits | TroubleKind::Unspecified);
+    NodeProblem { node, key: key.into(), is_urgent, title, text }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lists_remote_problems_once_and_skips_local_ones() {
+        let trouble = |node, kind: TroubleKind, text: &str| Trouble { node, kind: kind.into(), text: text.into() };
+        let troubles = vec![
+            trouble(3, TroubleKind::Away, "is away"),
+            trouble(1, TroubleKind::Process, "gateway@0 keeps crashing"),
+            trouble(2, TroubleKind::Process, "gateway@0 keeps crashing"),
+            trouble(2, TroubleKind::Waits, "its clock is wrong"),
+            trouble(2, TroubleKind::Waits, "it has no room"),
+        ];
+        let reply = NodesReply { node: 1, home: 1, troubles, ..NodesReply::default() };
+        let problems = list_problems(Lang::English, &reply);
+        let titles: Vec<_> = problems.iter().map(|problem| (problem.node, problem.key.as_str(), problem.title.as_str())).collect();
+        assert_eq!(
+            titles,
+            [
+                (3, "node", "Node 3 is away"),
+                (2, "process gateway@0", "Node 2: gateway@0 keeps crashing"),
+                (2, "waits", "Something keeps node 2 from its work")
+            ]
+        );
+        assert_eq!(problems[0].text, "Messages go on. If one more node fails, they stop.");
+        assert_eq!(problems[2].text, "its clock is wrong; it has no room");
+        let no_quorum = NodesReply { nothing_stored: "node 3 is away".into(), ..reply };
+        assert_eq!(list_problems(Lang::English, &no_quorum)[0].text, "Nothing is stored now: node 3 is away");
+    }
+}

@@ -1,0 +1,162 @@
+//! Handles the forms that create, change and remove operators.
+
+use axum::extract::State;
+use axum::response::Response;
+use wk_business::actions::Action;
+use wk_business::operators::manage::{is_valid_name, is_valid_password};
+use wk_business::operators::rights::{RESOURCE_NODE, RESOURCE_OPERATORS, RESOURCE_USERS};
+use wk_business::operators::stored_operators::OperatorError;
+use wk_business::operators::{Authenticator, Origin, Rights, SignInError};
+use wk_business::text::fnv1a64;
+
+use super::{Lang, PAGE_PATH, Pages, texts};
+use crate::pages::context::PostedForm;
+use crate::pages::login::{add_cookie, new_session_cookie};
+use crate::pages::names::inline_name;
+
+texts! {
+    operator_created(name) = "{name} may sign in now.", "{name} 现在可以登录。";
+    operator_changed(name) = "{name} was changed.", "已修改 {name}。";
+    operator_removed(name) = "{name} was removed.", "已移除 {name}。";
+    password_changed = "Your password was changed.", "您的密码已更改。";
+    password_wrong = "Nothing was changed: this is not your password.", "未更改：当前密码不正确。";
+    password_throttled(time) = "Nothing was changed: too many attempts. Try again in {time}.", "未更改：尝试次数过多，请在 {time}后重试。";
+    password_weak = "Nothing was changed: a password has 8 to 1,000 characters.", "未更改：密码须为 8 至 1,000 个字符。";
+    name_invalid = "Nothing was changed: a name has letters, digits, and . _ - @, 50 characters at most.", "未更改：用户名只能包含字母、数字和 . _ - @，最多 50 个字符。";
+    name_taken(name) = "Nothing was changed: there is a {name} already.", "未更改：{name} 已存在。";
+    operator_missing(name) = "Nothing was changed: {name} is defined in the configuration, or no longer exists.", "未更改：{name} 不是在此处创建的，或已被移除。";
+    operator_last_admin = "Nothing was changed: this is the last operator who may manage operators.", "未更改：没有其他人可以管理操作员。";
+    operators_limit = "Nothing was changed: there are 200 operators already.", "未更改：已有 200 名操作员。";
+    operators_failed = "Nothing was changed: the list of operators cannot be read or written. The log of the api says why.", "未更改：无法读取或写入操作员列表，原因见 api 日志。";
+}
+
+/// Reads the selected rights from a form.
+fn rights_from_form(form: &PostedForm) -> Rights {
+    let areas: Vec<&str> =
+        [RESOURCE_NODE, RESOURCE_USERS, RESOURCE_OPERATORS].into_iter().filter(|area| form.field(area) == "on").collect();
+    Rights::with_write_access(&areas, form.field("texts") == "on")
+}
+
+/// Says why a change failed.
+fn describe_error(t: Lang, login: &str, err: &OperatorError) -> String {
+    match err {
+        OperatorError::NameTaken => t.name_taken(inline_name(login)),
+        OperatorError::NotFound => t.operator_missing(inline_name(login)),
+        OperatorError::LastManager => t.operator_last_admin().to_owned(),
+        OperatorError::TooMany => t.operators_limit().to_owned(),
+        OperatorError::Io(cause) => {
+            tracing::error!(%cause, "operators cannot be changed");
+            t.operators_failed().to_owned()
+        }
+    }
+}
+
+/// Runs a change on a blocking thread, because hashing a password takes time.
+async fn run_blocking(
+    pages: &Pages,
+    change: impl FnOnce(&Authenticator) -> Result<(), OperatorError> + Send + 'static,
+) -> Result<(), OperatorError> {
+    let sign_in = std::sync::Arc::clone(&pages.sign_in);
+    tokio::task::spawn_blocking(move || change(&sign_in)).await.unwrap_or_else(|err| Err(std::io::Error::other(err).into()))
+}
+
+/// Redirects back to the dialog, with all fields filled in except the password.
+fn reopen_dialog(form: &PostedForm, dialog: &str, message: &str) -> Response {
+    let checked: Vec<&str> =
+        [RESOURCE_NODE, RESOURCE_USERS, RESOURCE_OPERATORS, "texts"].into_iter().filter(|area| form.field(area) == "on").collect();
+    let start = format!("{PAGE_PATH}?");
+    let mut query = form_urlencoded::Serializer::for_suffix(start.clone(), start.len());
+    query.append_pair("ask", dialog).append_pair("name", form.field("name").trim()).append_pair("may", &checked.join(" "));
+    form.ctx.redirect_with_flash(&query.finish(), message)
+}
+
+pub(super) async fn create(State(pages): State<Pages>, form: PostedForm) -> Response {
+    if let Some(refusal) = form.check_right(RESOURCE_OPERATORS) {
+        return refusal;
+    }
+    let t = form.ctx.t;
+    let login = form.field("name").trim().to_owned();
+    let password = form.field("password").to_owned();
+    let rights = rights_from_form(&form);
+    if !is_valid_name(&login) {
+        return reopen_dialog(&form, "new", t.name_invalid());
+    }
+    if !is_valid_password(&password) {
+        return reopen_dialog(&form, "new", t.password_weak());
+    }
+    let action = Action::MakeOperator { name: (&*login).into(), rights: rights.to_string().into() };
+    let (new_login, author) = (login.clone(), form.ctx.operator.name.to_string());
+    match run_blocking(&pages, move |sign_in| sign_in.create_operator(&new_login, &password, &rights, &author)).await {
+        Ok(()) => form.finish_at(PAGE_PATH, &action, &t.operator_created(inline_name(&login))),
+        Err(err) => reopen_dialog(&form, "new", &describe_error(t, &login, &err)),
+    }
+}
+
+pub(super) async fn change(State(pages): State<Pages>, form: PostedForm) -> Response {
+    if let Some(refusal) = form.check_right(RESOURCE_OPERATORS) {
+        return refusal;
+    }
+    let t = form.ctx.t;
+    let login = form.field("name").to_owned();
+    let password = form.field("password").to_owned();
+    let rights = rights_from_form(&form);
+    if !password.is_empty() && !is_valid_password(&password) {
+        return reopen_dialog(&form, "change", t.password_weak());
+    }
+    let changed_login = login.clone();
+    let audit_name = (&*login).into();
+    let audit_rights = rights.to_string().into();
+    let action = if password.is_empty() {
+        Action::ChangeOperator { name: audit_name, rights: audit_rights }
+    } else {
+        Action::ResetOperator { name: audit_name, rights: audit_rights }
+    };
+    let result = run_blocking(&pages, move |sign_in| sign_in.update_operator(&changed_login, &password, &rights)).await;
+    form.finish_at(
+        PAGE_PATH,
+        &action,
+        &result.map_or_else(|err| describe_error(t, &login, &err), |()| t.operator_changed(inline_name(&login))),
+    )
+}
+
+pub(super) async fn remove(State(pages): State<Pages>, form: PostedForm) -> Response {
+    if let Some(refusal) = form.check_right(RESOURCE_OPERATORS) {
+        return refusal;
+    }
+    let (t, login) = (form.ctx.t, form.field("name").to_owned());
+    let (action, removed_login) = (Action::RemoveOperator { name: (&*login).into() }, login.clone());
+    let result = run_blocking(&pages, move |sign_in| sign_in.remove_operator(&removed_login)).await;
+    form.finish_at(
+        PAGE_PATH,
+        &action,
+        &result.map_or_else(|err| describe_error(t, &login, &err), |()| t.operator_removed(inline_name(&login))),
+    )
+}
+
+/// Changes the operator's own password. This session is replaced by a new one, and all others end.
+pub(super) async fn change_password(State(pages): State<Pages>, form: PostedForm) -> Response {
+    let t = form.ctx.t;
+    let operator = form.ctx.operator.clone();
+    let new_password = form.field("password").to_owned();
+    if !is_valid_password(&new_password) {
+        return reopen_dialog(&form, "password", t.password_weak());
+    }
+    let origin = Origin { address: form.ctx.request.client_ip, browser: Some(fnv1a64(form.ctx.csrf_token.as_bytes())) };
+    match pages.sign_in.verify_credentials(origin, &operator.name, form.field("old")).await {
+        Ok(()) => {}
+        Err(SignInError::InvalidCredentials) => return reopen_dialog(&form, "password", t.password_wrong()),
+        Err(SignInError::RateLimited(wait)) => {
+            let ms = u64::try_from(wait.as_millis()).unwrap_or(0).max(10_000);
+            return reopen_dialog(&form, "password", &t.password_throttled(t.duration(ms)));
+        }
+    }
+    let login = operator.name.to_string();
+    let result = run_blocking(&pages, move |sign_in| sign_in.set_password(&login, &new_password)).await;
+    let is_changed = result.is_ok();
+    let message = result.map_or_else(|err| describe_error(t, &operator.name, &err), |()| t.password_changed().to_owned());
+    let mut response = form.finish_at(PAGE_PATH, &Action::SetOwnPassword {}, &message);
+    if is_changed {
+        add_cookie(&mut response, &new_session_cookie(&form.ctx.request, &pages.sign_in, &operator));
+    }
+    response
+}

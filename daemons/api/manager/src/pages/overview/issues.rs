@@ -1,0 +1,270 @@
+//! Issues for the operator, each with a link to its cause. Does no I/O.
+
+use wk_proto::cluster::v1::NodesReply;
+use wk_proto::node::v1::State;
+use wk_proto::supervisor::v1::{InstanceStatus, Snapshot};
+
+use super::backup;
+use super::state_cache::{FailingPlugin, HookFailure, Sample};
+use crate::pages::lang::Lang;
+use crate::pages::node_problems::{self, NodeProblem};
+use crate::pages::timeline::Timeline;
+use crate::pages::{exit_reasons, path, root_cause};
+
+/// Events that wait longer than this are reported. Unit: s.
+const WEBHOOK_LAG_S_MAX: i64 = 60;
+/// A process is reported if it uses more than this share of its open-file limit. Unit: percent.
+const OPEN_FILES_PERCENT_MAX: u64 = 85;
+/// A disk with less free space than this is reported. Unit: bytes.
+const FREE_BYTES_MIN: u64 = 4 << 30;
+/// A disk that will be full within this time is reported. Unit: ms.
+const DISK_FULL_WARNING_MS: u64 = 14 * 86_400_000;
+
+/// An issue for the operator.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Issue {
+    /// Identifies the issue while it lasts: `process api@0`, `disk`.
+    pub key: String,
+    /// The node with the problem. 0: this node, or the whole cluster.
+    pub node: u32,
+    /// True: the issue needs attention now. False: soon.
+    pub(super) is_urgent: bool,
+    pub title: String,
+    pub text: String,
+    pub href: String,
+    pub(super) link_text: &'static str,
+}
+
+impl Issue {
+    /// Returns whether the text may be sent in an alert. Configuration errors may not, because they quote lines of the file, which can contain
+    /// secrets.
+    pub(crate) fn is_safe_to_send(&self) -> bool {
+        self.key != "configuration"
+    }
+}
+
+/// Returns the key for the problems of a process.
+pub(crate) fn process_key(name: &str) -> String {
+    format!("process {name}")
+}
+
+/// Returns all issues, the urgent ones first.
+pub fn collect_issues(t: Lang, status: Option<&Snapshot>, sample: &Sample, nodes: Option<&NodesReply>) -> Vec<Issue> {
+    let node_problems = nodes.map(|nodes| node_problems::list_problems(t, nodes)).unwrap_or_default();
+    let node_issue = |NodeProblem { node, key, is_urgent, title, text }| Issue {
+        key,
+        node,
+        is_urgent,
+        title,
+        text,
+        href: path(&["cluster"]),
+        link_text: t.see_why(),
+    };
+    let mut issues: Vec<Issue> = node_problems.into_iter().map(node_issue).collect();
+    for entry in status.iter().flat_map(|status| &status.instances) {
+        issues.extend(process_issue(t, entry, sample.timelines.get(&entry.name), sample.now_ms));
+    }
+    issues.extend(status.into_iter().flat_map(|status| config_issues(t, status)));
+    if sample.open_logins {
+        issues.push(settings_issue(t, "logins", false, t.open_logins().into(), t.open_logins_text().into()));
+    }
+    issues.extend(disk_issue(t, sample));
+    issues.extend(backup::backup_issue(t, sample));
+    for webhook in &sample.webhooks {
+        if webhook.lag_s >= WEBHOOK_LAG_S_MAX {
+            let waited = t.duration(u64::try_from(webhook.lag_s).unwrap_or(0) * 1000);
+            issues.push(extension_issue(
+                t,
+                "webhook",
+                &webhook.name,
+                t.webhook_lagging(&webhook.name, waited),
+                t.webhook_lagging_text().into(),
+            ));
+        }
+        if webhook.dead_letters > 0 {
+            issues.push(extension_issue(
+                t,
+                "dead letters",
+                &webhook.name,
+                t.has_dead_letters(&webhook.name, t.count(webhook.dead_letters.unsigned_abs())),
+                t.has_dead_letters_text().into(),
+            ));
+        }
+    }
+    issues.extend(sample.hook_failures.iter().map(|entry| hook_issue(t, *entry)));
+    let failing_plugin =
+        |FailingPlugin { name, error }: &FailingPlugin| extension_issue(t, "plugin", name, t.plugin_fails(name), t.translate(error));
+    issues.extend(sample.plugins.iter().map(failing_plugin));
+    issues.sort_by_key(|issue| !issue.is_urgent);
+    issues
+}
+
+fn process_issue(t: Lang, instance: &InstanceStatus, timeline: Option<&Timeline>, now_ms: i64) -> Option<Issue> {
+    let (key, href) = (process_key(&instance.name), path(&["processes", &instance.name]));
+    let issue = |is_urgent, title, text: String| Some(Issue { key, node: 0, is_urgent, title, text, href, link_text: t.see_why() });
+    let ready = instance.state() == State::Ready;
+    if instance.crash_loop {
+        let title = match timeline.and_then(Timeline::crash_streak) {
+            Some((since_ms, count)) if count > 1 => t.crashed_times(&instance.name, count, t.duration((now_ms - since_ms).unsigned_abs())),
+            _ if root_cause::is_crash_looping(instance) => t.is_crash_looping(&instance.name),
+            _ => t.has_crashed_often(&instance.name),
+        };
+        if root_cause::is_crash_looping(instance) {
+            issue(true, title, exit_reasons::describe_failure(t, instance, timeline))
+        } else {
+            issue(false, title, t.crash_loop_ended().into())
+        }
+    } else if instance.held {
+        issue(false, t.is_held(&instance.name), t.is_held_text().into())
+    } else if instance.state() == State::Stuck {
+        issue(true, t.is_not_running(&instance.name), t.is_stuck().into())
+    } else if matches!(instance.state(), State::Failed | State::Backoff) {
+        issue(true, t.is_not_running(&instance.name), exit_reasons::describe_failure(t, instance, timeline))
+    } else if instance.state() == State::Degraded && !instance.why.starts_with("what it needs is away") {
+        issue(true, t.is_degraded(&instance.name), t.translate(&instance.why))
+    } else if ready && !instance.why.is_empty() {
+        // A certificate expires soon. The text of the process says what to do.
+        issue(false, instance.name.clone(), t.translate(&instance.why))
+    } else if instance.fds_max > 0 && u64::from(instance.open_fds) * 100 > instance.fds_max * OPEN_FILES_PERCENT_MAX {
+        let text = t.near_file_limit_text(t.count(instance.open_fds.into()), t.count(instance.fds_max));
+        issue(false, t.near_file_limit(&instance.name), text)
+    } else {
+        None
+    }
+}
+
+fn config_issues(t: Lang, status: &Snapshot) -> Vec<Issue> {
+    let refused = (!status.config_refused.is_empty())
+        .then(|| settings_issue(t, "configuration", true, t.config_refused().into(), status.config_refused.clone()));
+    let waiting = (!status.waiting_keys.is_empty())
+        .then(|| settings_issue(t, "settings", false, t.settings_pending().into(), status.waiting_keys.join(", ")));
+    refused.into_iter().chain(waiting).collect()
+}
+
+fn disk_issue(t: Lang, sample: &Sample) -> Option<Issue> {
+    let issue = |is_urgent, title, free_bytes| {
+        let key = "disk".to_owned();
+        let text = t.disk_left(t.bytes(free_bytes));
+        let href = path(&["channels"]);
+        Issue { key, node: 0, is_urgent, title, text, href, link_text: t.see_channels() }
+    };
+    let free_bytes = sample.free_bytes?;
+    if free_bytes < FREE_BYTES_MIN {
+        return Some(issue(free_bytes < FREE_BYTES_MIN / 4, t.disk_almost_full().into(), free_bytes));
+    }
+    let full_in_ms = sample.full_in_ms.filter(|ms| *ms < DISK_FULL_WARNING_MS)?;
+    Some(issue(false, t.disk_full_in(t.duration(full_in_ms)), free_bytes))
+}
+
+fn settings_issue(t: Lang, key: &str, is_urgent: bool, title: String, text: String) -> Issue {
+    Issue { key: key.to_owned(), node: 0, is_urgent, title, text, href: path(&["settings"]), link_text: t.see_settings() }
+}
+
+/// Creates an issue that links to the page of a webhook or plugin.
+fn extension_issue(t: Lang, kind: &str, name: &str, title: String, text: String) -> Issue {
+    let href = path(&["extensions", if kind == "plugin" { "plugins" } else { "webhooks" }, name]);
+    Issue { key: format!("{kind} {name}"), node: 0, is_urgent: false, title, text, href, link_text: t.see_why() }
+}
+
+/// Creates an issue for a backend that decides about messages or channels, if its last answer could not be used.
+fn hook_issue(t: Lang, failure: HookFailure) -> Issue {
+    let hook_effect = |refuses| if refuses { t.hook_effect_refuse() } else { t.hook_effect_allow() };
+    let (key, title, text) = match failure {
+        HookFailure::HookDown { refuses } => ("hook", t.extensions_hook_down(), hook_effect(refuses)),
+        HookFailure::HookBadResponse { refuses } => ("hook", t.hook_bad_response(), hook_effect(refuses)),
+        HookFailure::DatasourceDown => ("datasource", t.extensions_datasource_down(), t.datasource_down_text()),
+        HookFailure::DatasourceBadResponse => ("datasource", t.datasource_bad_response(), t.datasource_down_text()),
+    };
+    let title = title.to_owned();
+    let text = text.to_owned();
+    let href = path(&["extensions"]);
+    Issue { key: key.to_owned(), node: 0, is_urgent: key == "hook", title, text, href, link_text: t.see_why() }
+}
+
+/// Returns an issue if a restart would give processes a new program or configuration.
+pub(super) fn pending_restart_issue(t: Lang, status: Option<&Snapshot>) -> Option<Issue> {
+    let is_pending = |kind: &str| {
+        status.is_some_and(|snapshot| snapshot.instances.iter().any(|instance| instance.pending_restart.iter().any(|entry| entry == kind)))
+    };
+    let issue = |title: &str, text: &str, link_text| Issue {
+        key: "news".into(),
+        node: 0,
+        is_urgent: false,
+        title: title.into(),
+        text: text.into(),
+        href: path(&["processes"]),
+        link_text,
+    };
+    if is_pending("binary") {
+        Some(issue(t.new_version(), t.new_version_text(), t.plan_upgrade()))
+    } else {
+        is_pending("configuration").then(|| issue(t.new_settings(), t.new_settings_text(), t.see_processes()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::state_cache::WebhookBacklog;
+    use super::*;
+
+    const EN: Lang = Lang::English;
+
+    fn instance(name: &str, state: State, reason: &str) -> InstanceStatus {
+        InstanceStatus { name: name.into(), state: state.into(), why: reason.into(), ..Default::default() }
+    }
+
+    #[test]
+    fn urgent_issues_come_first_and_link_to_their_cause() {
+        let looping = InstanceStatus { crash_loop: true, ..instance("worker.push@0", State::Backoff, "out of memory") };
+        let expiring_cert = instance("gateway@0", State::Ready, "the certificate ends in 3 days: renew it");
+        let dependent = instance("plugin-host@0", State::Degraded, "what it needs is away: worker.push@0 is backoff");
+        let status = Snapshot { instances: vec![expiring_cert, dependent, looping], ..Default::default() };
+        let webhooks = vec![
+            WebhookBacklog { name: "main".into(), lag_s: 7_200, dead_letters: 0 },
+            WebhookBacklog { name: "new".into(), lag_s: 59, dead_letters: 0 },
+        ];
+        let found = collect_issues(EN, Some(&status), &Sample { webhooks, free_bytes: Some(1 << 40), ..Sample::default() }, None);
+        let titles: Vec<_> = found.iter().map(|issue| (issue.is_urgent, issue.title.as_str(), issue.href.as_str())).collect();
+        let push = "/web/processes/worker.push%400";
+        assert_eq!(
+            titles,
+            [
+                (true, "worker.push@0 keeps crashing", push),
+                (false, "gateway@0", "/web/processes/gateway%400"),
+                (false, "Webhook main: events have waited for 2 h", "/web/extensions/webhooks/main"),
+            ]
+        );
+    }
+
+    #[test]
+    fn recovered_crash_loop_is_not_urgent() {
+        let issue_after = |up_ms| {
+            let gateway = InstanceStatus { crash_loop: true, up_ms, ..instance("gateway@0", State::Ready, "") };
+            let found = collect_issues(EN, Some(&Snapshot { instances: vec![gateway], ..Default::default() }), &Sample::default(), None);
+            (found[0].is_urgent, found[0].title.clone(), found[0].text.clone())
+        };
+        assert_eq!(issue_after(2_000).1, "gateway@0 keeps crashing");
+        assert_eq!(issue_after(22_000), (false, "gateway@0 has crashed several times".into(), "It works again.".into()));
+    }
+
+    #[test]
+    fn unresponsive_hook_is_an_issue() {
+        let hook_failures = vec![HookFailure::HookDown { refuses: false }, HookFailure::DatasourceBadResponse];
+        let found = collect_issues(EN, None, &Sample { hook_failures, ..Sample::default() }, None);
+        let summary: Vec<_> = found.iter().map(|issue| (issue.is_urgent, issue.title.as_str(), issue.text.as_str())).collect();
+        assert_eq!(summary[0], (true, "Your hook before sending does not answer", "For now, messages are sent without a check."));
+        assert!(!summary[1].0 && summary[1].1.contains("cannot be read") && found[1].href == "/web/extensions", "{summary:?}");
+    }
+
+    #[test]
+    fn healthy_node_has_no_issues_until_disk_fills() {
+        let status = Snapshot { instances: vec![instance("api@0", State::Ready, "")], ..Default::default() };
+        assert!(
+            collect_issues(EN, Some(&status), &Sample::default(), None).is_empty() && pending_restart_issue(EN, Some(&status)).is_none()
+        );
+        let disk_issues = |free_bytes, full_in_ms| collect_issues(EN, None, &Sample { free_bytes, full_in_ms, ..Sample::default() }, None);
+        assert!(disk_issues(Some(1 << 29), None)[0].is_urgent && !disk_issues(Some(3 << 30), None)[0].is_urgent);
+        assert_eq!(disk_issues(Some(1 << 40), Some(5 * 86_400_000))[0].title, "The disk is full in 5 d");
+        assert!(disk_issues(Some(1 << 40), Some(50 * 86_400_000)).is_empty());
+    }
+}

@@ -1,0 +1,462 @@
+//! State of the node for the overview, read once for all viewers.
+//!
+//! The state of the processes is read at most every other second. Everything else belongs to a [`Sample`] and changes every ten seconds, so parts of
+//! the page that have not changed need not be sent again.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::{join, join3};
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+use wk_business::limits::PAGE_DEADLINE;
+use wk_business::text::unix_ms;
+use wk_config::OnTimeout;
+use wk_proto::cluster::v1::NodesReply;
+use wk_proto::node::v1::State;
+use wk_proto::plugin::v1 as plugin;
+use wk_proto::supervisor::v1::{Event, EventsRequest, InstanceStatus, Snapshot, StatusRequest, WhyReply};
+use wk_rpc::{Row, Table};
+
+use crate::history::series::{Series, to_u64};
+use crate::limits::HISTORY_INTERVAL;
+use crate::pages::Pages;
+use crate::pages::chart::Span;
+use crate::pages::context::PageContext;
+use crate::pages::control::{Supervisor, call_with_timeout, status_from_table};
+use crate::pages::lang::Lang;
+use crate::pages::root_cause::is_working;
+use crate::pages::timeline::{Outage, Timeline, build_timelines};
+
+/// Maximum age of the cached process state when the browser polls for updates. A whole page always gets the current state, because the operator may
+/// just have changed it.
+const STATUS_TTL: Duration = Duration::from_millis(1500);
+/// Maximum age of the cached process state while all processes are ready and none was replaced. A state change is noticed at once in the node table,
+/// so only the numbers can be outdated.
+const STATUS_TTL_STABLE: Duration = Duration::from_millis(5500);
+/// Time after a restart until the counters include its effect on clients: senders get a timeout after 5 s. Unit: ms.
+const IMPACT_DELAY_MS: i64 = 5_000;
+/// Timeout for plugins and the cluster daemon. The page works without their answers.
+const OPTIONAL_CALL_TIMEOUT: Duration = Duration::from_millis(300);
+/// The disk forecast needs hourly values that span at least this many hours: a whole day, of which one value may be missing.
+const FORECAST_HOURS_MIN: f32 = 22.0;
+/// Events are kept for the time span of the longest chart. Unit: ms.
+const EVENT_RETENTION_MS: i64 = 7 * 86_400_000;
+
+/// A webhook endpoint with waiting events or dead letters.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WebhookBacklog {
+    pub name: String,
+    /// Waiting time of the oldest event. Unit: s.
+    pub(crate) lag_s: i64,
+    /// Number of dead letters.
+    pub(super) dead_letters: i64,
+}
+
+/// A plugin that fails.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct FailingPlugin {
+    pub(super) name: String,
+    pub(super) error: String,
+}
+
+/// A backend that decides about messages or channels, and whose last answer cannot be used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum HookFailure {
+    /// The `beforeSend` hook does not answer. `refuses`: messages are then refused.
+    HookDown { refuses: bool },
+    /// The answer of the hook cannot be read.
+    HookBadResponse { refuses: bool },
+    /// The datasource does not answer.
+    DatasourceDown,
+    /// The answer of the datasource cannot be read.
+    DatasourceBadResponse,
+}
+
+/// Data that is refreshed every ten seconds, when new metrics arrive, and also when a process ends or comes back.
+#[derive(Debug, Clone, Default)]
+pub struct Sample {
+    /// Time of this data. Unit: ms since 1970.
+    pub(crate) now_ms: i64,
+    /// When the metrics were read. `None`: not recently, or a gateway did not answer. Unit: ms since 1970.
+    pub(super) metrics_read_ms: Option<i64>,
+    /// State of the processes when the sample was taken. The chart uses this instead of the latest state, so that it changes less often.
+    pub(super) status: Option<Arc<Snapshot>>,
+    pub events: Arc<Vec<Event>>,
+    /// Timelines of the processes, made from the events.
+    pub timelines: BTreeMap<String, Timeline>,
+    /// Connections that this node closed in the last hour although their clients wanted to keep them.
+    pub(super) dropped_conns: u64,
+    /// Messages of the last hour whose senders got a timeout.
+    pub(super) timed_out_sends: u64,
+    /// No client has ever connected or sent anything.
+    pub(super) is_unused: bool,
+    /// When this node began to count the effect on its clients. Before that, another node served. `None`: it has always counted. Unit: ms since 1970.
+    pub(super) counted_since_ms: Option<i64>,
+    /// A client has connected or sent something at some time.
+    pub(super) is_used: bool,
+    /// Clients need no token, although the node is in production.
+    pub(super) open_logins: bool,
+    /// The node is in production, not a test node.
+    pub(super) is_production: bool,
+    /// Time of the last backup. 0: there is none. `None`: unknown. Unit: ms since 1970.
+    pub(super) backup_ms: Option<u64>,
+    pub(super) free_bytes: Option<u64>,
+    /// Time until the disk is full, if usage continues to grow like this.
+    pub(super) full_in_ms: Option<u64>,
+    pub webhooks: Vec<WebhookBacklog>,
+    pub(super) plugins: Vec<FailingPlugin>,
+    pub(super) hook_failures: Vec<HookFailure>,
+}
+
+impl Sample {
+    /// Sets the state in which clients need no token.
+    #[cfg(test)]
+    pub(crate) fn with_open_logins(self) -> Self {
+        Self { open_logins: true, ..self }
+    }
+
+    /// Adds a webhook with waiting events, and a failing plugin.
+    #[cfg(test)]
+    pub(crate) fn with_failures(self, now_ms: i64, webhook: &str, lag_s: i64, plugin: &str, error: &str) -> Self {
+        let webhooks = vec![WebhookBacklog { name: webhook.to_owned(), lag_s, dead_letters: 0 }];
+        Self { now_ms, webhooks, plugins: vec![FailingPlugin { name: plugin.to_owned(), error: error.to_owned() }], ..self }
+    }
+
+    /// Returns whether the metrics are recent enough to include the effect of this outage on clients.
+    pub(super) fn includes_impact(&self, outage: &Outage) -> bool {
+        let Some(end_ms) = outage.to_ms else { return false };
+        // An outage with an end in the future is from before the clock was set back.
+        end_ms > self.now_ms + 60_000 || self.metrics_read_ms.is_some_and(|metrics_read_ms| metrics_read_ms >= end_ms + IMPACT_DELAY_MS)
+    }
+
+    /// Returns whether no process has ended or come back since this data was read.
+    fn is_current(&self, current: Option<&Snapshot>) -> bool {
+        let (Some(sampled), Some(current)) = (&self.status, current) else { return self.status.is_none() && current.is_none() };
+        let incarnation = |instance: &InstanceStatus| (instance.generation, is_working(instance.state()));
+        let same = |(instance, other): (&InstanceStatus, &InstanceStatus)| {
+            instance.name == other.name && incarnation(instance) == incarnation(other)
+        };
+        sampled.instances.len() == current.instances.len() && sampled.instances.iter().zip(&current.instances).all(same)
+    }
+}
+
+/// State of the node at one time.
+#[derive(Debug, Clone, Default)]
+pub struct NodeSnapshot {
+    /// `None`: the supervisor does not answer.
+    pub status: Option<Arc<Snapshot>>,
+    /// Nodes of the cluster and their state, from the last answer of the cluster daemon.
+    pub nodes: Option<Arc<NodesReply>>,
+    pub(crate) sample: Arc<Sample>,
+    /// Time of the newest row of metrics in the sample.
+    newest_row_ms: Option<i64>,
+    /// When the state of the processes was read.
+    pub fetched_at: Option<Instant>,
+}
+
+impl NodeSnapshot {
+    /// Returns whether nothing has changed: there is no operation, and every process is ready and of the same generation.
+    fn is_stable(&self, table: &Table) -> bool {
+        let Some(status) = &self.status else { return false };
+        let is_same = |row: &Row| {
+            let cached =
+                status.instances.iter().find(|instance| instance.generation == row.generation && instance.name == row.name.to_string());
+            row.state == State::Ready && cached.is_some_and(|instance| instance.state() == State::Ready)
+        };
+        status.ops.is_empty() && table.instances().count() == status.instances.len() && table.instances().all(is_same)
+    }
+}
+
+/// Cached explanation of a process's state: name of the process, time of the [`NodeSnapshot`] that it belongs to, and the answer.
+type CachedExplanation = (String, Option<Instant>, Arc<WhyReply>);
+
+/// A rendered part of the page: language and span, the sample that it shows, and the HTML.
+type CachedPart = ((Lang, Span), Arc<Sample>, Arc<str>);
+
+/// The last state of the node, shared by all viewers.
+#[derive(Debug, Clone, Default)]
+pub struct StateCache {
+    snapshot: Arc<Mutex<NodeSnapshot>>,
+    rendered: Arc<parking_lot::Mutex<Vec<CachedPart>>>,
+    explanations: Arc<parking_lot::Mutex<Vec<CachedExplanation>>>,
+}
+
+impl StateCache {
+    /// Returns the last snapshot, or a new one if that is too old. Concurrent readers get the same one.
+    pub async fn get(&self, pages: &Pages, ctx: &PageContext) -> NodeSnapshot {
+        self.get_with(pages, pages.control.client_for(&ctx.operator), ctx.is_full_page()).await
+    }
+
+    /// Returns a new snapshot, read without an operator's name. Used for alerts.
+    pub async fn refresh(&self, pages: &Pages) -> NodeSnapshot {
+        self.get_with(pages, pages.control.anonymous_client(), true).await
+    }
+
+    async fn get_with(&self, pages: &Pages, mut supervisor: Supervisor, force_refresh: bool) -> NodeSnapshot {
+        let started = Instant::now();
+        let mut cached = self.snapshot.lock().await;
+        let sample_ms = i64::try_from(HISTORY_INTERVAL.as_millis()).unwrap_or(i64::MAX);
+        let (now_ms, node_table) = (unix_ms().div_euclid(sample_ms) * sample_ms, pages.node_table.get());
+        // A new sample begins when new metrics arrive. If none arrive, it begins a little later.
+        let is_due = pages.history.last_sample_ms() != cached.newest_row_ms || (now_ms - cached.sample.now_ms).abs() > sample_ms;
+        let max_age = if force_refresh {
+            Duration::ZERO
+        } else if !is_due && cached.is_stable(&node_table) {
+            STATUS_TTL_STABLE
+        } else {
+            STATUS_TTL
+        };
+        if cached.fetched_at.is_some_and(|fetched_at| fetched_at + max_age >= started) {
+            return cached.clone();
+        }
+        let fetched_at = Instant::now();
+        let (status, nodes) =
+            join(call_with_timeout(supervisor.status(StatusRequest::default())), timeout(OPTIONAL_CALL_TIMEOUT, pages.monitor.nodes()))
+                .await;
+        if let Ok(Ok(nodes)) = nodes {
+            cached.nodes = Some(Arc::new(nodes));
+        }
+        cached.status = status
+            .ok()
+            .or_else(|| if pages.control.has_supervisor() { None } else { status_from_table(&pages.node_table.get()) })
+            .map(Arc::new);
+        if is_due || !cached.sample.is_current(cached.status.as_deref()) {
+            let last_event_ms = cached.sample.events.last().map_or(0, |event| event.wall_ms);
+            let (events, plugins, backup_ms) =
+                join3(fetch_events(supervisor, now_ms, last_event_ms), failing_plugins(pages), last_backup_ms(pages)).await;
+            let mut all_events = Arc::clone(&cached.sample.events);
+            merge_events(Arc::make_mut(&mut all_events), events, now_ms - EVENT_RETENTION_MS);
+            let timelines = build_timelines(&all_events);
+            // Read this time before the sums. If a new row arrives in between, the next check calculates them again.
+            cached.newest_row_ms = pages.history.last_sample_ms();
+            cached.sample = Arc::new(Sample {
+                status: cached.status.clone(),
+                events: all_events,
+                timelines,
+                plugins,
+                backup_ms,
+                counted_since_ms: cached.nodes.as_ref().filter(|nodes| nodes.nodes.len() > 1).map(|_| pages.history.started_ms()),
+                ..local_sample(pages, now_ms, cached.sample.is_used)
+            });
+        }
+        cached.fetched_at = Some(fetched_at);
+        cached.clone()
+    }
+
+    /// Returns the supervisor's explanation of a process's state. Uses the cached one if it belongs to the snapshot taken at `fetched_at`, and otherwise
+    /// awaits `fetch`.
+    pub(crate) async fn explanations(
+        &self,
+        name: &str,
+        fetched_at: Option<Instant>,
+        fetch: impl Future<Output = WhyReply>,
+    ) -> Arc<WhyReply> {
+        let cached = self
+            .explanations
+            .lock()
+            .iter()
+            .find(|(cached_name, cached_at, _)| cached_name == name && *cached_at == fetched_at)
+            .map(|(.., reply)| Arc::clone(reply));
+        if let Some(reply) = cached {
+            return reply;
+        }
+        let reply = Arc::new(fetch.await);
+        let mut cache = self.explanations.lock();
+        cache.retain(|(cached_name, cached_at, _)| *cached_at == fetched_at && cached_name != name);
+        cache.push((name.to_owned(), fetched_at, Arc::clone(&reply)));
+        reply
+    }
+
+    /// Renders a part that depends only on the sample, once for all readers.
+    pub(super) fn rendered(&self, key: (Lang, Span), sample: &Arc<Sample>, render: impl FnOnce() -> askama::Result<String>) -> Arc<str> {
+        let mut rendered = self.rendered.lock();
+        if let Some((.., part)) =
+            rendered.iter().find(|(cached_key, cached_sample, _)| *cached_key == key && Arc::ptr_eq(cached_sample, sample))
+        {
+            return Arc::clone(part);
+        }
+        let part: Arc<str> =
+            render().inspect_err(|err| tracing::error!(%err, "a part of the overview could not be drawn")).unwrap_or_default().into();
+        rendered.retain(|(cached_key, ..)| *cached_key != key);
+        rendered.push((key, Arc::clone(sample), Arc::clone(&part)));
+        part
+    }
+}
+
+/// Reads the events since `last_event_ms`, the time of the last known event.
+async fn fetch_events(mut supervisor: Supervisor, now_ms: i64, last_event_ms: i64) -> Vec<Event> {
+    // Request a little more than is missing, because clocks are read at different moments. Sequence numbers show which events are known.
+    let since_ms = (now_ms - last_event_ms + 30_000).clamp(0, EVENT_RETENTION_MS).unsigned_abs();
+    let read = async {
+        let mut stream = supervisor.events(EventsRequest { since_ms, ..EventsRequest::default() }).await?.into_inner();
+        let mut events = Vec::new();
+        while let Some(event) = stream.message().await? {
+            events.push(event);
+        }
+        Ok::<_, tonic::Status>(events)
+    };
+    timeout(PAGE_DEADLINE, read).await.ok().and_then(Result::ok).unwrap_or_default()
+}
+
+/// Adds new events and removes old ones.
+fn merge_events(stored: &mut Vec<Event>, events: Vec<Event>, oldest_ms: i64) {
+    let last_seq = stored.last().map_or(0, |event| event.seq);
+    // If the sequence numbers start again, the events are from another log.
+    if events.last().is_some_and(|event| event.seq < last_seq) {
+        stored.clear();
+    }
+    let last_seq = stored.last().map_or(0, |event| event.seq);
+    stored.extend(events.into_iter().filter(|event| event.seq > last_seq));
+    stored.retain(|event| event.wall_ms >= oldest_ms);
+}
+
+/// Returns the plugins that fail.
+async fn failing_plugins(pages: &Pages) -> Vec<FailingPlugin> {
+    let call = pages.plugins.call(|mut host| async move { host.list(plugin::ListRequest::default()).await });
+    let found = timeout(OPTIONAL_CALL_TIMEOUT, call).await.ok().and_then(Result::ok).map_or_else(Vec::new, |reply| reply.plugins);
+    let failing = found.into_iter().filter(|entry| entry.status() == plugin::Status::Error);
+    failing.map(|entry| FailingPlugin { name: if entry.no.is_empty() { entry.name } else { entry.no }, error: entry.last_error }).collect()
+}
+
+/// Returns the time of the last backup.
+async fn last_backup_ms(pages: &Pages) -> Option<u64> {
+    timeout(OPTIONAL_CALL_TIMEOUT, pages.monitor.raft_groups()).await.ok()?.ok().map(|reply| reply.backup_ms)
+}
+
+/// Collects the data that is available in this process, without calling others.
+fn local_sample(pages: &Pages, now_ms: i64, was_used: bool) -> Sample {
+    let (config, history) = (&pages.config, &pages.history);
+    let metrics_read_ms = history.last_sample_ms();
+    let (hour, day) = (history.window(now_ms, 3_600_000, 60), history.window(now_ms, 86_400_000, 24));
+    let latest = history.latest(now_ms);
+    let is_used = was_used || {
+        let week = history.window(now_ms, EVENT_RETENTION_MS, 168);
+        [Series::Clients, Series::Accepted, Series::Stored].into_iter().any(|series| hour.sum(series) + week.sum(series) > 0.0)
+    };
+    Sample {
+        now_ms,
+        metrics_read_ms: metrics_read_ms.filter(|_| latest.is_none_or(|latest| !latest.get(Series::Clients).is_nan())),
+        dropped_conns: to_u64(hour.sum(Series::Dropped)),
+        timed_out_sends: to_u64(hour.sum(Series::TimedOutSends)),
+        // Unknown until a new history has its first row.
+        is_unused: latest.is_some() && !is_used,
+        is_used,
+        is_production: config.is_release_mode,
+        open_logins: config.is_release_mode && !config.monitoring.token_auth_on,
+        free_bytes: latest.map(|latest| latest.get(Series::DiskFree)).filter(|free| !free.is_nan()).map(to_u64),
+        full_in_ms: time_until_full(&day.series(Series::DiskFree), u64::from(day.step_s) * 1000),
+        webhooks: parse_webhook_metrics(&pages.registry.gather()),
+        hook_failures: hook_failures(pages),
+        ..Sample::default()
+    }
+}
+
+fn hook_failures(pages: &Pages) -> Vec<HookFailure> {
+    let (config, metrics) = (&pages.config, &pages.metrics);
+    let refuses = config.before_send.on_timeout == OnTimeout::Refuse;
+    let hook = if metrics.is_hook_unresponsive() {
+        Some(HookFailure::HookDown { refuses })
+    } else {
+        metrics.hook_last_response.parse_error().map(|_| HookFailure::HookBadResponse { refuses })
+    };
+    let datasource = if metrics.is_datasource_unresponsive() {
+        Some(HookFailure::DatasourceDown)
+    } else {
+        metrics.datasource_last_response.parse_error().map(|_| HookFailure::DatasourceBadResponse)
+    };
+    hook.into_iter().chain(datasource).collect()
+}
+
+/// Returns how long the free disk space will last if it shrinks as it did between the first and the last value. Needs the values of a whole day,
+/// because other programs write and delete at certain times of the day. `free`: one value for each hour.
+fn time_until_full(free: &[f32], step_ms: u64) -> Option<u64> {
+    let mut last_seq = free.iter().enumerate().filter(|(_, free)| !free.is_nan());
+    let ((first_index, first_free), (last_index, last_free)) = (last_seq.next()?, last_seq.next_back()?);
+    let steps = (last_index - first_index) as f32;
+    (steps >= FORECAST_HOURS_MIN && first_free > last_free)
+        .then(|| to_u64(last_free / ((first_free - last_free) / steps)).saturating_mul(step_ms))
+}
+
+/// Reads the webhook endpoints from the metrics of this process.
+fn parse_webhook_metrics(metrics: &str) -> Vec<WebhookBacklog> {
+    let mut webhooks: Vec<WebhookBacklog> = Vec::new();
+    for line in metrics.lines() {
+        let Some((series, rest)) = line.split_once("{endpoint=\"") else { continue };
+        let Some((name, value)) = rest.rsplit_once("\"} ") else { continue };
+        let value = value.parse().unwrap_or(0);
+        let index = webhooks.iter().position(|webhook| webhook.name == name).unwrap_or_else(|| {
+            webhooks.push(WebhookBacklog { name: name.to_owned(), lag_s: 0, dead_letters: 0 });
+            webhooks.len() - 1
+        });
+        match (series, webhooks.get_mut(index)) {
+            ("wk_api_webhook_lag_seconds", Some(webhook)) => webhook.lag_s = value,
+            ("wk_api_webhook_dead", Some(webhook)) => webhook.dead_letters = value,
+            _ => {}
+        }
+    }
+    webhooks
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn merging_events_removes_duplicates_and_old_ones() {
+        let event = |seq: u64| Event { seq, wall_ms: seq.cast_signed() * 10, ..Event::default() };
+        let mut stored = Vec::new();
+        merge_events(&mut stored, [1, 2, 3].map(event).to_vec(), 0);
+        merge_events(&mut stored, [2, 3, 4].map(event).to_vec(), 15);
+        assert_eq!(stored, [2, 3, 4].map(event));
+        merge_events(&mut stored, [1, 2].map(event).to_vec(), 0);
+        assert_eq!(stored, [1, 2].map(event), "the log was removed");
+    }
+
+    #[test]
+    fn snapshot_is_stable_until_a_process_changes() {
+        use wk_proto::node::v1::{Instance, Table as Told};
+        let table = |generation, state: State| {
+            let instance = Instance { name: "api@0".into(), generation, state: state.into(), ..Instance::default() };
+            Table::from(Told { epoch: 3, instances: vec![instance], ..Told::default() })
+        };
+        let instance = InstanceStatus { name: "api@0".into(), generation: 2, state: State::Ready.into(), ..InstanceStatus::default() };
+        let snapshot = NodeSnapshot {
+            status: Some(Arc::new(Snapshot { instances: vec![instance], ..Snapshot::default() })),
+            ..NodeSnapshot::default()
+        };
+        assert!(snapshot.is_stable(&table(2, State::Ready)));
+        let sample = Sample { status: snapshot.status.clone(), ..Sample::default() };
+        let status_with = |generation, state: State| {
+            let instance = InstanceStatus { name: "api@0".into(), generation, state: state.into(), ..InstanceStatus::default() };
+            Snapshot { instances: vec![instance], ..Snapshot::default() }
+        };
+        assert!(sample.is_current(Some(&status_with(2, State::Degraded))) && !sample.is_current(Some(&status_with(2, State::Draining))));
+        assert!(!sample.is_current(Some(&status_with(3, State::Ready))) && !sample.is_current(None));
+        assert!(
+            !snapshot.is_stable(&table(3, State::Ready))
+                && !snapshot.is_stable(&table(2, State::Draining))
+                && !snapshot.is_stable(&Table::default())
+        );
+        assert!(!NodeSnapshot::default().is_stable(&table(2, State::Ready)));
+    }
+
+    #[test]
+    fn disk_forecast_needs_a_day_of_shrinking_space() {
+        let mut gigabytes: Vec<f32> = (0..24_u8).map(|hour| 100.0 - f32::from(hour)).collect();
+        gigabytes[23] = f32::NAN;
+        assert_eq!(time_until_full(&gigabytes, 3_600_000), Some(78 * 3_600_000));
+        assert_eq!(
+            (time_until_full(&gigabytes[1..], 1), time_until_full(&[5.0; 24], 1), time_until_full(&[], 1)),
+            (None, None, None),
+            "not yet a day, or no change"
+        );
+    }
+
+    #[test]
+    fn parses_webhook_backlog_from_metrics() {
+        let metrics = "# HELP x\nwk_api_webhook_lag_seconds{endpoint=\"main\"} 70\nwk_api_webhook_dead{endpoint=\"main\"} 2\nother 5\n";
+        assert_eq!(parse_webhook_metrics(metrics), [WebhookBacklog { name: "main".into(), lag_s: 70, dead_letters: 2 }]);
+    }
+}

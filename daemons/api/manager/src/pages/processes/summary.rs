@@ -1,0 +1,152 @@
+//! Data of a process for the table: its state in a few words, and the resources that it uses.
+
+use wk_proto::node::v1::State;
+use wk_proto::supervisor::v1::{InstanceStatus, Snapshot};
+
+use crate::pages::lang::Lang;
+use crate::pages::root_cause::{self, is_working};
+
+/// Severity of a state. It also selects the colour.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub(crate) enum Severity {
+    /// Normal.
+    #[default]
+    Normal,
+    /// A transitional state, or one that an operator has requested.
+    Info,
+    /// Needs attention soon.
+    Warning,
+    /// Needs attention now.
+    Critical,
+}
+
+impl Severity {
+    /// Returns the CSS class that is added to the class `state`.
+    pub(super) fn class(self) -> &'static str {
+        match self {
+            Self::Normal => "",
+            Self::Info => "stop",
+            Self::Warning => "warn",
+            Self::Critical => "bad",
+        }
+    }
+}
+
+/// Describes the state of a process in a few words.
+pub(super) fn state_label(t: Lang, instance: &InstanceStatus, next_attempt_ms: Option<u64>) -> (Severity, String) {
+    let (severity, label) = match instance.state() {
+        _ if instance.held => (Severity::Info, t.held().to_owned()),
+        State::Ready => (Severity::Normal, t.ready().to_owned()),
+        State::Starting | State::Spawning => (Severity::Info, t.starting().to_owned()),
+        // Find the awaited process in the text by the `@` in its name. The text has no name while the process only waits for its turn to start.
+        State::Waiting | State::Blocked => match instance.why.split([' ', ',', ':']).find(|label| label.contains('@')) {
+            Some(name) => (Severity::Info, t.waits_for(name)),
+            None => (Severity::Info, t.starting().to_owned()),
+        },
+        State::Degraded if root_cause::is_waiting_for_other(instance) => (Severity::Info, t.degraded().to_owned()),
+        State::Degraded => (Severity::Warning, t.degraded().to_owned()),
+        State::Suspect => (Severity::Warning, t.unresponsive().to_owned()),
+        State::Draining | State::Stopping => (Severity::Info, t.stopping().to_owned()),
+        State::Stuck => (Severity::Critical, t.unresponsive().to_owned()),
+        State::Backoff => (
+            Severity::Critical,
+            match next_attempt_ms {
+                Some(ms @ 1000..) => t.starts_in(t.duration(ms)),
+                _ => t.starts_soon().to_owned(),
+            },
+        ),
+        State::Failed => (Severity::Critical, t.given_up().to_owned()),
+        State::Done => (Severity::Info, t.stopped().to_owned()),
+        State::Down | State::Exited | State::Unspecified => (Severity::Warning, t.stopped().to_owned()),
+    };
+    // A process in a crash loop counts as a problem even while it is starting.
+    (if instance.crash_loop && severity != Severity::Normal { Severity::Critical } else { severity }, label)
+}
+
+/// Reads the backoff from the supervisor's text: `exit 1; next try in 12.3 s`. Unit: ms.
+pub(crate) fn parse_backoff_ms(reason: &str) -> Option<u64> {
+    let seconds = reason.split_once("next try in ")?.1.split_once(" s")?.0;
+    let (whole_seconds, tenth) = seconds.split_once('.').unwrap_or((seconds, "0"));
+    Some(whole_seconds.parse::<u64>().ok()? * 1000 + tenth.parse::<u64>().ok()? * 100)
+}
+
+/// Returns the heading and the sentence below it.
+pub(crate) fn heading(t: Lang, status: &Snapshot) -> (String, String) {
+    let wanted = || status.instances.iter().filter(|instance| instance.wanted);
+    let (total, ready) = (wanted().count(), wanted().filter(|instance| is_working(instance.state())).count());
+    let is_running = |kind: &str| status.ops.iter().any(|op| op.kind == kind && op.state == "running");
+    let is_stopping = matches!(status.overall.as_str(), "down" | "stopping");
+    if let Some(problem) = root_cause::worst_failing(status).filter(|_| !is_stopping).map(|instance| root_cause::describe(t, instance)) {
+        return (problem.title, problem.text);
+    }
+    let title = match status.overall.as_str() {
+        "down" => t.nothing_runs().to_owned(),
+        "stopping" => t.stopping_node().to_owned(),
+        "starting" => t.starting_node().to_owned(),
+        _ if is_running("roll") => t.replacing().to_owned(),
+        _ if is_running("scale") => t.scaling().to_owned(),
+        _ if ready == total => t.all_ready(total),
+        _ => t.some_ready(ready, total),
+    };
+    (title, t.select_process_help().to_owned())
+}
+
+/// Returns the process that most needs an explanation. In order of preference: the cause of a problem, the process with the highest severity, the
+/// most recently restarted process, the first process.
+pub(crate) fn most_relevant(status: &Snapshot) -> Option<&InstanceStatus> {
+    let relevance = |instance: &&InstanceStatus| {
+        let restarted = if instance.restarts > 0 { u64::MAX - instance.last_restart_ms_ago } else { 0 };
+        (state_label(Lang::English, instance, None).0, restarted)
+    };
+    // `max_by_key` returns the last of several equal items, so go through them in reverse.
+    root_cause::worst_failing(status).or_else(|| status.instances.iter().rev().max_by_key(relevance))
+}
+
+/// Formats a processor load in thousandths of a core: `11 %`.
+pub(crate) fn format_cpu(permille: u64) -> String {
+    if permille < 10 { format!("0.{permille} %") } else { format!("{} %", (permille + 5) / 10) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn instance(name: &str, state: State, reason: &str) -> InstanceStatus {
+        InstanceStatus { name: name.into(), state: state.into(), why: reason.into(), wanted: true, ..InstanceStatus::default() }
+    }
+
+    #[test]
+    fn state_has_label_and_severity() {
+        let t = Lang::English;
+        let label_for = |process: &InstanceStatus| state_label(t, process, parse_backoff_ms(&process.why));
+        assert_eq!(label_for(&instance("api@0", State::Ready, "")), (Severity::Normal, "ready".into()));
+        assert_eq!(label_for(&instance("api@0", State::Waiting, "waits for cluster@0")), (Severity::Info, "waits for cluster@0".into()));
+        let crashed = instance("api@0", State::Backoff, "exit 1; next try in 12.3 s; crash loop");
+        assert_eq!(label_for(&crashed), (Severity::Critical, "starts in 12 s".into()));
+        assert_eq!(label_for(&InstanceStatus { held: true, ..crashed }), (Severity::Info, "held".into()));
+        assert_eq!(label_for(&InstanceStatus { crash_loop: true, ..instance("api@0", State::Starting, "") }).0, Severity::Critical);
+        assert_eq!((parse_backoff_ms("exit 1"), parse_backoff_ms("next try in x s")), (None, None));
+    }
+
+    #[test]
+    fn heading_reports_client_impact() {
+        let t = Lang::English;
+        let mut status = Snapshot {
+            overall: "ready".into(),
+            admitted: true,
+            instances: vec![instance("cluster@0", State::Ready, ""), instance("worker.push@0", State::Ready, "")],
+            ..Snapshot::default()
+        };
+        assert_eq!(heading(t, &status).0, "2 of 2 processes are ready");
+        assert_eq!(most_relevant(&status).unwrap().name, "cluster@0");
+        status.instances[0].set_state(State::Degraded);
+        assert_eq!(heading(t, &status).0, "Messages are refused: cluster@0 works in part only");
+        status.instances[0].set_state(State::Ready);
+        status.instances[1].restarts = 1;
+        assert_eq!(most_relevant(&status).unwrap().name, "worker.push@0");
+        status.instances[1].set_state(State::Backoff);
+        let (title, lead) = heading(t, &status);
+        assert_eq!(title, "Delivery is slow: worker.push@0 does not run");
+        assert!(lead.contains("messages are stored"), "{lead}");
+    }
+}

@@ -1,0 +1,92 @@
+//! Case-insensitive substring search in user and channel names. There is no index for this, so it scans the names until [`NAME_SEARCH_TIMEOUT`] has
+//! passed.
+
+use std::collections::BTreeSet;
+
+use tokio::join;
+use tokio::time::{Instant, timeout_at};
+use wk_business::node::monitor::Monitor;
+use wk_proto::cluster::v1::{ChannelRef, ChannelsRequest, RowsRequest, Table};
+use wk_proto::gateway::v1::ConnectionsRequest;
+use wk_types::BUCKETS;
+
+use crate::limits::NAME_SEARCH_TIMEOUT;
+
+/// Number of names per request. This is the most that the cluster returns in one answer.
+const PAGE_SIZE: u32 = 10_000;
+
+/// Names that were found.
+#[derive(Debug, Default)]
+pub(super) struct SubstringHits {
+    pub(super) users: BTreeSet<String>,
+    pub(super) channels: Vec<ChannelRef>,
+    /// True if the search stopped before all names were read.
+    pub(super) is_partial: bool,
+}
+
+/// Returns the first names that contain this text, about `limit` of each kind.
+pub(super) async fn find_substring(monitor: &dyn Monitor, text: &str, limit: usize) -> SubstringHits {
+    let (deadline, lowercase) = (Instant::now() + NAME_SEARCH_TIMEOUT, text.to_lowercase());
+    let ((mut users, users_truncated), (channels, channels_truncated), online) = join!(
+        scan_users(monitor, &lowercase, limit, deadline),
+        scan_channels(monitor, &lowercase, limit, deadline),
+        find_online_users(monitor, text, &lowercase, limit, deadline)
+    );
+    users.extend(online);
+    SubstringHits { users, channels, is_partial: users_truncated || channels_truncated }
+}
+
+fn contains_lowercase(name: &str, lowercase: &str) -> bool {
+    name.to_lowercase().contains(lowercase)
+}
+
+/// Finds users with a token. Also returns true if the search stopped before all users were read.
+async fn scan_users(monitor: &dyn Monitor, lowercase: &str, limit: usize, deadline: Instant) -> (BTreeSet<String>, bool) {
+    let table = Table::User.into();
+    let mut after = None;
+    let mut found = BTreeSet::new();
+    loop {
+        let last_bucket = Some(u32::from(BUCKETS) - 1);
+        let request = RowsRequest { table, after, limit: PAGE_SIZE, through: last_bucket, ..RowsRequest::default() };
+        let Ok(Ok(reply)) = timeout_at(deadline, monitor.rows(request)).await else { return (found, true) };
+        after = reply.rows.last().and_then(|row| row.key.clone());
+        found.extend(reply.rows.into_iter().filter_map(|row| Some(row.key?.id)).filter(|uid| contains_lowercase(uid, lowercase)));
+        if !reply.more || after.is_none() || found.len() >= limit {
+            return (found, reply.more);
+        }
+    }
+}
+
+async fn scan_channels(monitor: &dyn Monitor, lowercase: &str, limit: usize, deadline: Instant) -> (Vec<ChannelRef>, bool) {
+    let (mut after, mut found) = (Vec::new(), Vec::new());
+    loop {
+        let request = ChannelsRequest { after, limit: PAGE_SIZE, through: Some(u32::from(BUCKETS) - 1), ..ChannelsRequest::default() };
+        let Ok(Ok(reply)) = timeout_at(deadline, monitor.channels(request)).await else { return (found, true) };
+        found.extend(reply.channels.into_iter().filter(|channel| contains_lowercase(&channel.id, lowercase)));
+        after = reply.next;
+        if after.is_empty() || found.len() >= limit {
+            return (found, !after.is_empty());
+        }
+    }
+}
+
+/// Finds connected users. Gateways distinguish upper and lower case, so this tries the usual spellings.
+async fn find_online_users(monitor: &dyn Monitor, text: &str, lowercase: &str, users_max: usize, deadline: Instant) -> BTreeSet<String> {
+    let mut chars = lowercase.chars();
+    let capitalized: String = chars.next().into_iter().flat_map(char::to_uppercase).chain(chars).collect();
+    let mut found = BTreeSet::new();
+    for uid in BTreeSet::from([text, lowercase, &capitalized]) {
+        let limit = u32::try_from(users_max).unwrap_or(u32::MAX);
+        let request = ConnectionsRequest { uid: uid.to_owned(), limit, ..ConnectionsRequest::default() };
+        if let Ok(Ok(replies)) = timeout_at(deadline, monitor.connections(request)).await {
+            found.extend(
+                replies
+                    .into_iter()
+                    .flat_map(|reply| reply.connections)
+                    .map(|conn| conn.uid)
+                    .filter(|uid| contains_lowercase(uid, lowercase)),
+            );
+        }
+    }
+    found
+}

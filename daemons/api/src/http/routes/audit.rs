@@ -1,0 +1,257 @@
+//! Records changes through the HTTP API in the audit log: those that restrict users, delete data, or change the node. Changes of
+//! members and sent messages are not recorded, because they are too frequent.
+
+use std::sync::{Arc, OnceLock};
+
+use axum::body::Bytes;
+use axum::extract::{Request, State};
+use axum::http::{Method, StatusCode};
+use axum::middleware::Next;
+use axum::response::Response;
+use serde_json::{Map, Value};
+use tokio::task::spawn_blocking;
+use wk_business::actions::{Action, Channel, Details, Device, RestrictionTerms, Users};
+use wk_business::audit_log::{AuditLog, BACKEND};
+use wk_business::operators::rights::written_resource;
+use wk_business::text::redact_url;
+
+use super::Api;
+use crate::http::auth::{Caller, InternalRequest};
+
+/// Routes that are recorded, in addition to those that need a right.
+const AUDITED_PATHS: [&str; 20] = [
+    "/channel/info",
+    "/channel/delete",
+    "/channel/blacklist_add",
+    "/channel/blacklist_set",
+    "/channel/blacklist_remove",
+    "/channel/blacklist_remove_all",
+    "/channel/messages/clear",
+    "/channel/retention",
+    "/messages/delete",
+    "/user/ban",
+    "/user/device_quit",
+    "/user/erase",
+    "/user/mute",
+    "/user/systemuids_add",
+    "/user/systemuids_remove",
+    "/user/unban",
+    "/user/unmute",
+    "/conn/kick",
+    "/conn/remove",
+    "/tag/remove",
+];
+/// Parts of field names whose values are never written to the audit log, in lower case: secrets, and texts of users.
+const REDACTED_FIELDS: [&str; 3] = ["token", "payload", "config"];
+/// Result of a change when the caller has disconnected before the answer. The change may have been made.
+const RESULT_DISCONNECTED: &str = "no answer: the connection had ended";
+/// Larger bodies are not read for the audit log. Unit: bytes.
+const BODY_BYTES_MAX: usize = 64 << 10;
+/// Maximum number of items of a list that are written to the audit log.
+const LIST_ITEMS_MAX: usize = 20;
+
+/// Holds the body of a request that is recorded, once it has arrived.
+#[derive(Debug, Clone, Default)]
+pub(super) struct AuditBody(Arc<OnceLock<Bytes>>);
+
+impl AuditBody {
+    pub(super) fn set(&self, body: &Bytes) {
+        self.0.get_or_init(|| body.clone());
+    }
+}
+
+/// A change in progress. It is written to the audit log when this is dropped.
+struct PendingEntry {
+    audit_log: AuditLog,
+    actor: String,
+    path: String,
+    body: AuditBody,
+    /// Result for the caller. Empty: nothing was done.
+    result: String,
+}
+
+impl Drop for PendingEntry {
+    fn drop(&mut self) {
+        if !self.result.is_empty() {
+            let body = self.body.0.get().filter(|body| body.len() <= BODY_BYTES_MAX);
+            let body = body.and_then(|body| serde_json::from_slice(body).ok()).unwrap_or_default();
+            self.audit_log.record(&self.actor, &describe_action(&self.path, body), &self.result);
+        }
+    }
+}
+
+/// Writes the changes of a request to the audit log before the caller gets the answer.
+pub(super) async fn record_change(State(api): State<Api>, mut request: Request, next: Next) -> Response {
+    if !is_audited(request.method(), request.uri().path()) {
+        return next.run(request).await;
+    }
+    let is_internal = request.extensions().get::<InternalRequest>().is_some();
+    let caller = request.extensions().get::<Caller>().map_or(BACKEND, |caller| &*caller.0);
+    let mut entry = PendingEntry {
+        audit_log: api.sign_in.audit_log.clone(),
+        actor: if is_internal { "a plugin".to_owned() } else { caller.to_owned() },
+        path: request.uri().path().to_owned(),
+        body: AuditBody::default(),
+        result: RESULT_DISCONNECTED.to_owned(),
+    };
+    request.extensions_mut().insert(entry.body.clone());
+    let response = next.run(request).await;
+    entry.result = match response.status() {
+        StatusCode::SERVICE_UNAVAILABLE => String::new(),
+        status => status.as_str().to_owned(),
+    };
+    // On another thread, so that a busy disk delays only this answer.
+    drop(spawn_blocking(move || drop(entry)).await);
+    response
+}
+
+fn is_audited(method: &Method, path: &str) -> bool {
+    let may_need_a_right = path.starts_with("/cluster/") || path.starts_with("/plugin");
+    *method == Method::POST && AUDITED_PATHS.contains(&path) || may_need_a_right && written_resource(method, path).is_some()
+}
+
+/// Describes the change of a request. Fields that the action does not use are appended as text, except for secrets.
+fn describe_action(path: &str, fields: Map<String, Value>) -> Action {
+    // The body is too large, or had not arrived.
+    if fields.is_empty() {
+        return Action::Request { path: path.into(), with: Details::default() };
+    }
+    let mut fields = Fields(fields);
+    let (user, mut uids) = (fields.take_text("uid"), fields.take_texts("uids"));
+    let channel = Channel {
+        id: fields.take_text("channel_id"),
+        r#type: fields.take_i64("channel_type").and_then(|kind| kind.try_into().ok()).unwrap_or(0),
+    };
+    let list = || "denied".into();
+    let users = || Users::from_uids(&uids);
+    match path {
+        "/user/ban" => Action::Ban { user: user.into(), term: fields.take_term() },
+        "/user/unban" => Action::Unban { user: user.into() },
+        "/user/mute" => Action::Mute { user: user.into(), term: fields.take_term() },
+        "/user/unmute" => Action::Unmute { user: user.into() },
+        "/user/device_quit" => Action::LogOut { user: user.into(), device: Device(fields.take_i64("device_flag").unwrap_or(0)) },
+        "/user/erase" => Action::Erase { user: user.into() },
+        "/conn/kick" | "/conn/remove" => Action::Kick { user: user.into() },
+        "/user/systemuids_add" => Action::AddSystem { users: users() },
+        "/user/systemuids_remove" => Action::RemoveSystem { users: users() },
+        "/channel/info" => Action::SetChannel { channel, with: fields.format_remaining() },
+        "/channel/delete" => Action::DeleteChannel { channel },
+        "/channel/blacklist_add" => Action::AddTo { list: list(), channel, users: users() },
+        "/channel/blacklist_set" => Action::SetList { list: list(), channel, users: users() },
+        "/channel/blacklist_remove" => Action::RemoveFrom { list: list(), channel, users: users() },
+        "/channel/blacklist_remove_all" => Action::EmptyList { list: list(), channel },
+        "/channel/messages/clear" | "/messages/delete" => Action::DeleteMessages { channel, with: fields.format_remaining() },
+        "/channel/retention" => Action::KeepMessages { channel, with: fields.format_remaining() },
+        _ => {
+            uids.extend((!user.is_empty()).then_some(user));
+            fields.0.extend((!uids.is_empty()).then(|| ("uid".to_owned(), uids.into())));
+            fields.0.extend((!channel.id.is_empty()).then(|| ("channel".to_owned(), format!("{}/{}", channel.r#type, channel.id).into())));
+            Action::Request { path: path.into(), with: fields.format_remaining() }
+        }
+    }
+}
+
+/// Fields of a request. Each field is removed when the action uses it. Names are case-insensitive.
+struct Fields(Map<String, Value>);
+
+impl Fields {
+    fn take(&mut self, name: &str) -> Value {
+        let key = self.0.keys().find(|key| key.eq_ignore_ascii_case(name)).cloned();
+        key.and_then(|key| self.0.remove(&key)).unwrap_or_default()
+    }
+
+    fn take_text(&mut self, name: &str) -> String {
+        display_value(&self.take(name))
+    }
+
+    fn take_texts(&mut self, name: &str) -> Vec<String> {
+        self.take(name).as_array().into_iter().flatten().map(display_value).collect()
+    }
+
+    fn take_i64(&mut self, name: &str) -> Option<i64> {
+        self.take(name).as_i64()
+    }
+
+    fn take_term(&mut self) -> RestrictionTerms {
+        RestrictionTerms { seconds: self.take("seconds").as_u64().unwrap_or(0), reason: self.take_text("reason") }
+    }
+
+    /// Formats the remaining fields: `ban 1, large 0`.
+    fn format_remaining(&self) -> Details {
+        let is_redacted = |name: &str| REDACTED_FIELDS.iter().any(|redacted| name.to_ascii_lowercase().contains(redacted));
+        let has_value = |value: &Value| !value.is_null() && value.as_str() != Some("");
+        let format_field = |(name, value): (&String, &Value)| match value.as_array() {
+            Some(items) if items.len() > LIST_ITEMS_MAX => {
+                format!("{name} {} … ({})", items.iter().take(LIST_ITEMS_MAX).map(display_value).collect::<Vec<_>>().join(" "), items.len())
+            }
+            Some(items) => format!("{name} {}", items.iter().map(display_value).collect::<Vec<_>>().join(" ")),
+            None if name.eq_ignore_ascii_case("url") => format!("{name} {}", redact_url(&display_value(value))),
+            None => format!("{name} {}", display_value(value)),
+        };
+        let fields = self.0.iter().filter(|(name, value)| !is_redacted(name) && has_value(value));
+        fields.map(format_field).collect::<Vec<_>>().join(", ").into()
+    }
+}
+
+fn display_value(value: &Value) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use wk_manager::pages::action_text::in_english;
+
+    use super::*;
+
+    fn sentence(path: &str, body: &str) -> String {
+        in_english(&describe_action(path, serde_json::from_str(body).unwrap_or_default()))
+    }
+
+    #[test]
+    fn request_is_described_without_secrets() {
+        for (path, body, expected) in [
+            ("/user/device_quit", r#"{"UID":"ann","device_flag":-1}"#, "logged ann out: all devices"),
+            ("/user/ban", r#"{"uid":"ann","seconds":86400,"reason":"spam"}"#, "banned ann for 24 h, because: spam"),
+            ("/channel/blacklist_add", r#"{"channel_id":"g1","channel_type":2,"uids":["a","b"]}"#, "added a, b to the deny list of g1"),
+            ("/channel/info", r#"{"channel_id":"g1","channel_type":4,"ban":1,"token":"hunter2"}"#, "changed channel 4/g1: ban 1"),
+            ("/plugin/bind", r#"{"uid":"ann","plugin_no":"x"}"#, "called /plugin/bind: plugin_no x, uid ann"),
+            (
+                "/plugin/install",
+                r#"{"Config":{"key":"hunter2"},"URL":"https://ann:hunter2@b/p.wkp?sig=hunter2"}"#,
+                "called /plugin/install: URL https://b/p.wkp",
+            ),
+            ("/tag/remove", "no", "called /tag/remove"),
+        ] {
+            assert_eq!(sentence(path, body), expected);
+        }
+        let many = serde_json::json!({ "ids": (0..50).collect::<Vec<_>>() }).to_string();
+        assert!(sentence("/messages/delete", &many).ends_with("19 … (50)"));
+    }
+
+    #[test]
+    fn change_is_recorded_when_caller_disconnects() {
+        let dir = tempfile::tempdir().unwrap();
+        let audit_log = AuditLog::open(dir.path(), in_english);
+        let pending = |result: &str| {
+            let actor = BACKEND.to_owned();
+            let path = "/channel/delete".to_owned();
+            let body = AuditBody::default();
+            body.set(&Bytes::from_static(br#"{"channel_id":"g1"}"#));
+            PendingEntry { audit_log: audit_log.clone(), actor, path, body, result: result.to_owned() }
+        };
+        drop([pending(RESULT_DISCONNECTED), pending("")]);
+        let entries: Vec<_> = audit_log.read(|_| true, i64::MAX, 9).into_iter().map(|entry| (entry.what, entry.result)).collect();
+        assert_eq!(entries, [("deleted channel 0/g1".to_owned(), RESULT_DISCONNECTED.to_owned())]);
+    }
+
+    #[test]
+    fn frequent_requests_are_not_audited() {
+        let audited = |path| is_audited(&Method::POST, path);
+        assert!(audited("/channel/info") && audited("/plugin/bind") && audited("/cluster/slots/1/migrate"));
+        assert!(!audited("/message/send") && !audited("/user/token") && !is_audited(&Method::GET, "/channel/retention"));
+    }
+}

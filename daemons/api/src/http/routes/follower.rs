@@ -1,0 +1,220 @@
+//! Routes of a follower, a node that only keeps a replica of the data. It answers `/route`, probes and `/metrics` itself, and forwards everything else to the
+//! serving node.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use axum::body::HttpBody as _;
+use axum::extract::{DefaultBodyLimit, Request, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use axum::{RequestExt as _, Router, middleware};
+use tokio::time::timeout;
+use wk_business::dto::{Addresses, BatchAddresses};
+use wk_business::error::ApiError;
+use wk_business::limits::BODY_BYTES_MAX;
+use wk_business::metrics::ApiMetrics;
+use wk_business::node::gather;
+use wk_lifecycle::ServingLease;
+use wk_rpc::TableWatch;
+use wk_telemetry::Metrics;
+use wk_types::InstanceName;
+
+use super::system::{self, Intranet};
+use super::{HandlerResult, Utf8Body, clients, layers, ok, parse_or_malformed};
+use crate::http::auth::{AuthConfig, require_token};
+use crate::http::status::follower_readiness;
+use crate::limits::{CLIENT_EDIT_BYTES_MAX, PROXY_PROBE_TIMEOUT, PROXY_TIMEOUT};
+use crate::proxy::{NODE_ID_HEADER, Port, Proxy};
+
+/// State that the routes of a follower share.
+#[derive(Debug, Clone)]
+pub struct FollowerState {
+    /// Forwards requests to the serving node.
+    pub proxy: Proxy,
+    /// Authentication of the requests that are answered here.
+    pub auth: AuthConfig,
+    /// Folder with the file that contains this node's addresses for clients.
+    pub runtime_dir: Arc<PathBuf>,
+    /// The node table.
+    pub table: TableWatch,
+    /// Name of this instance.
+    pub instance: InstanceName,
+    /// Metrics of this daemon.
+    pub metrics: ApiMetrics,
+    /// Registry behind [`FollowerState::metrics`].
+    pub registry: Metrics,
+}
+
+/// Creates the routes of one port. The port for clients has its own limits, so that clients cannot use up those of backends.
+pub fn router(port: Port, mut state: FollowerState) -> Router {
+    if port == Port::Clients {
+        state.proxy = state.proxy.for_clients();
+    }
+    let forward = move |State(state): State<FollowerState>, mut request: Request| async move {
+        if port == Port::Clients {
+            if request.body().size_hint().lower() > CLIENT_EDIT_BYTES_MAX as u64 {
+                return ApiError::TooLarge.into_response();
+            }
+            // Ends a body of unknown length that becomes too large.
+            DefaultBodyLimit::max(CLIENT_EDIT_BYTES_MAX).apply(&mut request);
+            request = request.with_limited_body();
+        }
+        if port == Port::Manager {
+            request.headers_mut().insert(NODE_ID_HEADER, state.table.get().cluster_node_id().0.into());
+        }
+        state.proxy.forward(port, request, PROXY_TIMEOUT).await
+    };
+    let health = move |State(state): State<FollowerState>, request| forward_probe(port, state, request);
+    let probes =
+        Router::new().route("/healthz", get(system::healthz)).route("/readyz", get(readyz)).layer(middleware::from_fn(layers::cors));
+    let local_routes = match port {
+        Port::Http | Port::Https => probes.merge(address_routes(state.auth.clone())).route("/health", get(health)),
+        Port::Manager => probes.route("/metrics", get(metrics)),
+        Port::Demo => Router::new(),
+        Port::Clients => {
+            Router::new().route("/healthz", get(system::healthz)).route("/readyz", get(readyz_brief)).route("/route", get(public_route))
+        }
+    };
+    let metrics_layer = middleware::from_fn_with_state(Arc::new(state.metrics.clone()), layers::record_metrics);
+    let mut router = local_routes.method_not_allowed_fallback(forward).fallback(forward);
+    if port == Port::Clients {
+        // Web pages must be able to read all answers, including the errors that this node returns while there is no serving node.
+        router = router.layer(middleware::from_fn(clients::client_headers));
+    }
+    router.layer(metrics_layer).with_state(state)
+}
+
+/// Routes that return the addresses for clients. Every node answers them itself. They need the token, like all routes of the business API.
+fn address_routes(auth: AuthConfig) -> Router<FollowerState> {
+    let routes =
+        Router::new().route("/route", get(route)).route("/route/batch", post(route_batch)).layer(DefaultBodyLimit::max(BODY_BYTES_MAX));
+    routes.layer(middleware::from_fn_with_state(auth, require_token)).layer(middleware::from_fn(layers::cors))
+}
+
+/// Checks whether requests can be forwarded. Returns the answer of the serving node, or 503 after a short timeout.
+async fn forward_probe(port: Port, state: FollowerState, request: Request) -> Response {
+    // Allow `PROXY_PROBE_TIMEOUT` for finding the serving node, and the same time for its answer.
+    match timeout(PROXY_PROBE_TIMEOUT * 2, state.proxy.forward(port, request, PROXY_PROBE_TIMEOUT)).await {
+        Ok(response) if response.status().is_server_error() => (StatusCode::SERVICE_UNAVAILABLE, response).into_response(),
+        Ok(response) => response,
+        Err(_) => ApiError::Unavailable("the node that serves does not answer").into_response(),
+    }
+}
+
+/// Answers whether this node accepts clients, and whether the node that serves runs the daemons that they need.
+async fn readyz(State(state): State<FollowerState>) -> Response {
+    let (table, lease) = (state.table.get(), ServingLease::read(&state.runtime_dir));
+    system::readiness_response(follower_readiness(lease.is_some_and(|lease| lease.accepts_clients()), &table), &table).await
+}
+
+/// Like [`readyz`], but without details, for unauthenticated callers.
+async fn readyz_brief(State(state): State<FollowerState>) -> Response {
+    let lease = ServingLease::read(&state.runtime_dir);
+    system::brief_readiness(&follower_readiness(lease.is_some_and(|lease| lease.accepts_clients()), &state.table.get()))
+}
+
+/// Returns the metrics of this node's own daemons.
+async fn metrics(State(state): State<FollowerState>) -> Response {
+    let (mut pages, failures) = gather::fetch_metrics(&state.table.get(), state.instance, |_| true).await;
+    state.metrics.gather_failures.inc_by(failures);
+    pages.push((state.instance, state.registry.gather()));
+    pages.sort_by_key(|(instance, _)| *instance);
+    gather::metrics_response(&pages)
+}
+
+/// Returns the lease with the client settings of this node, while it accepts clients.
+fn serving_lease(runtime_dir: &Path) -> Result<ServingLease, ApiError> {
+    let lease = ServingLease::read(runtime_dir).filter(ServingLease::accepts_clients);
+    lease.ok_or(ApiError::Unavailable("this node takes no clients now: ask another one"))
+}
+
+/// Returns the addresses for clients of this node, while it accepts any.
+fn addresses(runtime_dir: &Path, query: &Intranet) -> Result<Addresses, ApiError> {
+    let client_addrs = serving_lease(runtime_dir)?.client_addrs;
+    Ok(match query.is_requested() {
+        true => Addresses { tcp_addr: client_addrs.intranet_tcp, ..Addresses::default() },
+        false => Addresses { tcp_addr: client_addrs.tcp, ws_addr: client_addrs.ws, wss_addr: client_addrs.wss, tls_addr: client_addrs.tls },
+    })
+}
+
+async fn route(State(state): State<FollowerState>, query: Intranet) -> HandlerResult {
+    ok(&addresses(&state.runtime_dir, &query)?)
+}
+
+async fn public_route(State(state): State<FollowerState>) -> HandlerResult {
+    ok(&addresses(&state.runtime_dir, &Intranet::default())?)
+}
+
+async fn route_batch(State(state): State<FollowerState>, query: Intranet, Utf8Body(body): Utf8Body) -> HandlerResult {
+    let uids: Vec<String> = parse_or_malformed(&body).await?;
+    let Addresses { tcp_addr, ws_addr, wss_addr, tls_addr } = addresses(&state.runtime_dir, &query)?;
+    ok(&[BatchAddresses { tcp_addr, ws_addr, wss_addr, tls_addr, uids }])
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::body::{Body, to_bytes};
+    use tokio::sync::watch;
+    use tower::ServiceExt;
+    use wk_proto::peer::v1 as pb;
+
+    use super::*;
+
+    /// Creates a port of a node that accepts clients.
+    fn test_router(port: Port) -> (tempfile::TempDir, Router) {
+        let folder = tempfile::tempdir().unwrap();
+        let client_addrs =
+            pb::Addresses { tcp: "10.0.0.1:5100".into(), intranet_tcp: "192.168.0.1:5100".into(), ..pb::Addresses::default() };
+        ServingLease::write(
+            Some(&ServingLease { serving_node: 1001, client_addrs, expires_at_ms: u64::MAX, can_deliver: true, ..ServingLease::default() }),
+            folder.path(),
+        )
+        .unwrap();
+        let (registry, runtime_dir) = (Metrics::new(), Arc::new(folder.path().to_owned()));
+        let metrics = ApiMetrics::new(&registry);
+        let (proxy, table) = (Proxy::new(metrics.clone()), TableWatch::from_channel(watch::channel(Arc::default()).1));
+        let (auth, instance) =
+            (AuthConfig { token: wk_config::Secret::new("secret"), allowed_origins: [].into() }, "api@0".parse().unwrap());
+        (folder, router(port, FollowerState { proxy, auth, runtime_dir, table, instance, metrics, registry }))
+    }
+
+    /// The port for clients is public: nobody there has the manager token, and addresses of the internal network are not for everybody.
+    #[tokio::test]
+    async fn client_port_serves_public_route_without_token() {
+        let (_folder, router) = test_router(Port::Clients);
+        let request = Request::get("/route?intranet=1").header("origin", "https://im.example.com").body(Body::empty()).unwrap();
+        let response = router.oneshot(request).await.unwrap();
+        assert!(response.status() == StatusCode::OK && response.headers().contains_key("access-control-allow-origin"));
+        let body = to_bytes(response.into_body(), 1 << 16).await.unwrap();
+        assert!(String::from_utf8_lossy(&body).contains(r#""tcp_addr":"10.0.0.1:5100""#), "{body:?}");
+    }
+
+    #[tokio::test]
+    async fn client_port_rejects_large_body_before_forwarding() {
+        let (_folder, router) = test_router(Port::Clients);
+        let request = Request::post("/message/update").body(Body::from(vec![0; CLIENT_EDIT_BYTES_MAX + 1])).unwrap();
+        let response = router.oneshot(request).await.unwrap();
+        assert_eq!(response.status(), StatusCode::PAYLOAD_TOO_LARGE);
+        assert!(response.headers().contains_key("access-control-allow-origin"), "a web page may read why");
+    }
+
+    #[tokio::test]
+    async fn route_is_served_locally_and_requires_token() {
+        let (_folder, router) = test_router(Port::Http);
+        let fetch = async |path: &str, body: Option<&'static str>| {
+            let method = if body.is_some() { "POST" } else { "GET" };
+            let builder = || Request::builder().method(method).uri(path);
+            let unauthenticated = router.clone().oneshot(builder().body(Body::empty()).unwrap()).await.unwrap();
+            assert_eq!(unauthenticated.status(), StatusCode::UNAUTHORIZED);
+            let request = builder().header("token", "secret").body(Body::from(body.unwrap_or_default())).unwrap();
+            let response = router.clone().oneshot(request).await.unwrap();
+            assert!(response.status() == StatusCode::OK && response.headers().contains_key("access-control-allow-origin"));
+            String::from_utf8(to_bytes(response.into_body(), 1 << 16).await.unwrap().to_vec()).unwrap()
+        };
+        assert!(fetch("/route", None).await.contains(r#""tcp_addr":"10.0.0.1:5100""#));
+        assert!(fetch("/route?intranet=1", None).await.contains(r#""tcp_addr":"192.168.0.1:5100""#));
+        assert!(fetch("/route/batch", Some(r#"["u1"]"#)).await.contains(r#""uids":["u1"]"#));
+    }
+}

@@ -1,0 +1,266 @@
+//! Middleware of all routes: metrics, CORS, admission, limits, deadline, thread (`docs/protocol/http.md` §2.4).
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use axum::body::{Body, HttpBody as _};
+use axum::extract::{Request, State};
+use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use futures_util::StreamExt as _;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::timeout;
+use wk_business::client_info::mark_authenticated;
+use wk_business::error::ApiError;
+use wk_business::limits::{BODY_BUDGET_BYTES, BODY_BYTES_MAX, REQUEST_DEADLINE, REQUESTS_MAX};
+use wk_business::memory_budget;
+use wk_business::metrics::{ApiMetrics, ResponseClass, UnavailableReason};
+
+use super::{Api, DEADLINE_EXCEEDED};
+use crate::http::auth::is_probe;
+use crate::http::status::Phase;
+use crate::limits::{CLIENT_PERMIT_TIMEOUT, REQUEST_DEADLINE_PER_MIB, SMALL_BODY_BYTES_MAX};
+
+const ALLOW_HEADERS: &str = "Content-Type, Authorization, Content-Length, Accept-Encoding, X-CSRF-Token, token, accept, origin, \
+                             Cache-Control, X-Requested-With, appid, noncestr, sign, timestamp";
+const ALLOW_METHODS: &str = "POST, OPTIONS, GET, PUT,DELETE,PATCH";
+
+const CONTENT_EPOCH: HeaderName = HeaderName::from_static("x-wk-content-epoch");
+
+/// Frequent, cheap routes, which run on the current thread: moving them to another one would cost as much as the request. It also keeps messages in
+/// the order in which they arrived.
+const INLINE_PATHS: [&str; 4] = ["/message/send", "/message/event", "/user/token", "/route"];
+
+/// Routes that apps use when they are opened. They also run on the current thread, but leave it when an answer becomes large.
+const INLINE_FIRST_PATHS: [&str; 7] = [
+    "/channel/messagesync",
+    "/conversation/sync",
+    "/conversations/clearUnread",
+    "/conversations/delete",
+    "/conversations/setUnread",
+    "/message/sync",
+    "/message/syncack",
+];
+
+/// Limits for requests in flight, shared by all. Above a limit the answer is 503.
+#[derive(Debug, Clone)]
+pub struct RequestLimits {
+    in_flight: Arc<Semaphore>,
+    /// Time that a request waits for a permit.
+    permit_timeout: Duration,
+    /// Bytes received so far for all large bodies of requests in flight.
+    body_bytes: Arc<AtomicUsize>,
+}
+
+impl Default for RequestLimits {
+    fn default() -> Self {
+        Self { in_flight: Arc::new(Semaphore::new(REQUESTS_MAX)), permit_timeout: Duration::ZERO, body_bytes: Arc::default() }
+    }
+}
+
+impl RequestLimits {
+    /// Limits for clients. Their requests wait for a permit, because after an outage all clients reconnect at once, and their SDKs give up after a
+    /// few attempts.
+    pub(super) fn for_clients() -> Self {
+        Self { permit_timeout: CLIENT_PERMIT_TIMEOUT, ..Self::default() }
+    }
+
+    /// Acquires a permit for a request. `None`: no permit became free in time.
+    async fn acquire(&self) -> Option<SemaphorePermit<'_>> {
+        match self.in_flight.try_acquire() {
+            Err(_) if !self.permit_timeout.is_zero() => timeout(self.permit_timeout, self.in_flight.acquire()).await.ok()?.ok(),
+            permit => permit.ok(),
+        }
+    }
+
+    /// Number of requests in flight.
+    pub fn in_flight(&self) -> usize {
+        REQUESTS_MAX.saturating_sub(self.in_flight.available_permits())
+    }
+}
+
+/// Memory for the body of one request. It is taken as the bytes arrive, and returned at the end of the request.
+struct BodyReservation {
+    total_bytes: Arc<AtomicUsize>,
+    reserved_bytes: AtomicUsize,
+    is_refused: AtomicBool,
+}
+
+impl BodyReservation {
+    fn new(limits: &RequestLimits) -> Arc<Self> {
+        Arc::new(Self {
+            total_bytes: Arc::clone(&limits.body_bytes),
+            reserved_bytes: AtomicUsize::new(0),
+            is_refused: AtomicBool::new(false),
+        })
+    }
+
+    /// Counts received bytes. Bytes beyond [`BODY_BYTES_MAX`] are not kept, so they are not counted.
+    fn reserve(&self, bytes: usize) -> io::Result<()> {
+        let bytes = bytes.min(BODY_BYTES_MAX.saturating_sub(self.reserved_bytes.load(Ordering::Relaxed)));
+        self.reserved_bytes.fetch_add(bytes, Ordering::Relaxed);
+        if self.total_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes <= BODY_BUDGET_BYTES {
+            return Ok(());
+        }
+        self.is_refused.store(true, Ordering::Relaxed);
+        Err(io::ErrorKind::OutOfMemory.into())
+    }
+
+    /// Wraps the body, so that it ends with an error when there is no memory for it.
+    fn track(self: &Arc<Self>, request: Request) -> Request {
+        let reservation = Arc::clone(self);
+        let reserve_chunk = move |chunk: Result<axum::body::Bytes, axum::Error>| {
+            let chunk = chunk?;
+            reservation.reserve(chunk.len()).map_err(axum::Error::new)?;
+            Ok::<_, axum::Error>(chunk)
+        };
+        request.map(|body| Body::from_stream(body.into_data_stream().map(reserve_chunk)))
+    }
+}
+
+impl Drop for BodyReservation {
+    fn drop(&mut self) {
+        self.total_bytes.fetch_sub(*self.reserved_bytes.get_mut(), Ordering::Relaxed);
+    }
+}
+
+/// Counts every answer and measures its time.
+pub(super) async fn record_metrics(State(metrics): State<Arc<ApiMetrics>>, request: Request, next: Next) -> Response {
+    let started = Instant::now();
+    let response = next.run(request).await;
+    metrics.request_seconds.observe(started.elapsed().as_secs_f64());
+    metrics.count_response(match response.status() {
+        StatusCode::UNAUTHORIZED => ResponseClass::Unauthorized,
+        StatusCode::SERVICE_UNAVAILABLE => ResponseClass::Unavailable,
+        status if status.is_client_error() => ResponseClass::Refused,
+        status if status.is_server_error() => ResponseClass::Failed,
+        _ => ResponseClass::Ok,
+    });
+    response
+}
+
+/// Answers `OPTIONS` before the token is checked, and adds the CORS headers to every answer.
+pub(super) async fn cors(request: Request, next: Next) -> Response {
+    let mut response = if request.method() == Method::OPTIONS { StatusCode::NO_CONTENT.into_response() } else { next.run(request).await };
+    let headers = response.headers_mut();
+    // Keep the headers that a plugin has set.
+    for (name, value) in [
+        (header::ACCESS_CONTROL_ALLOW_ORIGIN, "*"),
+        (header::ACCESS_CONTROL_ALLOW_CREDENTIALS, "true"),
+        (header::ACCESS_CONTROL_ALLOW_HEADERS, ALLOW_HEADERS),
+        (header::ACCESS_CONTROL_ALLOW_METHODS, ALLOW_METHODS),
+    ] {
+        headers.entry(name).or_insert(HeaderValue::from_static(value));
+    }
+    response
+}
+
+/// Like [`enforce_limits`], for a caller who is already authenticated. Probes always pass.
+pub(super) async fn admit(api: State<Api>, request: Request, next: Next) -> Response {
+    if is_probe(request.uri().path()) {
+        return next.run(request).await;
+    }
+    mark_authenticated(request.extensions());
+    enforce_limits(api, request, next).await
+}
+
+/// Accepts a request while the node is admitted and the limits allow it, and ends it at its deadline.
+pub(super) async fn enforce_limits(State(api): State<Api>, request: Request, next: Next) -> Response {
+    let refuse = |unavailable_reason, text| {
+        api.metrics.count_unavailable(unavailable_reason);
+        ApiError::Unavailable(text).into_response()
+    };
+    let Some(_permit) = api.request_limits.acquire().await else { return refuse(UnavailableReason::RequestLimit, "too many requests") };
+    // Check this after the wait, so that a stopping process refuses the requests that have waited.
+    match api.gate.phase() {
+        Phase::Open => {}
+        Phase::Starting => return refuse(UnavailableReason::Starting, "server is starting"),
+        Phase::Quiescing => return refuse(UnavailableReason::Quiescing, "server is stopping"),
+    }
+    let body_bytes = body_size_bound(&request);
+    let reservation = (body_bytes > SMALL_BODY_BYTES_MAX).then(|| BodyReservation::new(&api.request_limits));
+    let request = match &reservation {
+        Some(reservation) => reservation.track(request),
+        None => request,
+    };
+    api.metrics.requests_in_flight.inc();
+    let result = timeout(request_timeout(body_bytes), next.run(request)).await;
+    api.metrics.requests_in_flight.dec();
+    if reservation.is_some_and(|reservation| reservation.is_refused.load(Ordering::Relaxed)) {
+        return refuse(UnavailableReason::BodyBudget, "too many large requests");
+    }
+    // COMPAT: every internal failure of a business route is a 400. Clients get a 503, because they retry only after this status.
+    result.unwrap_or_else(|_| {
+        if api.request_limits.permit_timeout.is_zero() {
+            ApiError::bad_request(DEADLINE_EXCEEDED)
+        } else {
+            ApiError::Unavailable(DEADLINE_EXCEEDED)
+        }
+        .into_response()
+    })
+}
+
+/// Runs requests that may take long on other threads, so that they do not block the thread with the sockets and links. Their answers have a header
+/// with the content epoch, by which clients detect that a backup was restored.
+pub(super) async fn offload(State(api): State<Api>, request: Request, next: Next) -> Response {
+    let path = request.uri().path();
+    if INLINE_PATHS.contains(&path) || is_probe(path) {
+        return next.run(request).await;
+    }
+    let starts_inline = INLINE_FIRST_PATHS.contains(&path);
+    let handler = memory_budget::scope(next.run(request));
+    let result = if starts_inline { api.threads.run_inline_first(handler).await } else { api.threads.run(handler).await };
+    let mut response = result.unwrap_or_else(|_| ApiError::Unavailable("server is stopping").into_response());
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_EPOCH, HeaderValue::from(api.node.content_epoch()));
+    // Let web pages of other origins read this header.
+    headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("X-WK-Content-Epoch"));
+    response
+}
+
+/// Returns the timeout of a request with a body of this size.
+fn request_timeout(body_bytes: usize) -> Duration {
+    REQUEST_DEADLINE + REQUEST_DEADLINE_PER_MIB * u32::try_from(body_bytes >> 20).unwrap_or(u32::MAX)
+}
+
+/// Returns the largest size that the body may have. Unit: bytes.
+fn body_size_bound(request: &Request) -> usize {
+    let length = request.headers().get(header::CONTENT_LENGTH).and_then(|v| v.to_str().ok()?.parse().ok());
+    match length {
+        None if request.body().is_end_stream() => 0,
+        length => length.unwrap_or(BODY_BYTES_MAX).min(BODY_BYTES_MAX),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_client_requests_wait_for_a_permit() {
+        let (backends, clients) = (RequestLimits::default(), RequestLimits::for_clients());
+        let all_permits = u32::try_from(REQUESTS_MAX).unwrap();
+        let (_backend_permits, client_permits) =
+            (backends.in_flight.acquire_many(all_permits).await, clients.in_flight.acquire_many(all_permits).await.unwrap());
+        let now = tokio::time::Instant::now();
+        assert!(backends.acquire().await.is_none() && now.elapsed().is_zero());
+        assert!(clients.acquire().await.is_none() && now.elapsed() >= CLIENT_PERMIT_TIMEOUT);
+        let release = async {
+            tokio::time::sleep(CLIENT_PERMIT_TIMEOUT / 2).await;
+            drop(client_permits);
+        };
+        assert!(tokio::join!(clients.acquire(), release).0.is_some());
+    }
+
+    #[test]
+    fn request_timeout_grows_with_body_size() {
+        let post =
+            |bytes: usize| Request::post("/").header(header::CONTENT_LENGTH, bytes).body(axum::body::Body::empty()).expect("a request");
+        for (bytes, seconds) in [(0, 30), (1 << 10, 30), (5 << 20, 180), (BODY_BYTES_MAX, 270)] {
+            assert_eq!(request_timeout(body_size_bound(&post(bytes))).as_secs(), seconds, "{bytes}");
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Tests a follower that forwards requests to a real `wk-api` process.
+
+use std::net::TcpListener;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use serde_json::json;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use wk_api::http::routes::follower::{FollowerState, router};
+use wk_api::listen;
+use wk_api::proxy::{Port, Proxy};
+use wk_business::metrics::ApiMetrics;
+use wk_config::Secret;
+use wk_proto::cluster::v1::ClusterTable;
+use wk_proto::node::v1 as node;
+use wk_rpc::{Table, TableWatch};
+use wk_telemetry::Metrics;
+use wk_testkit::http::Api;
+
+use crate::process::{ApiProcess, eventually};
+
+/// The ports of the forwarding node.
+struct Follower {
+    table_tx: watch::Sender<Arc<Table>>,
+    http: Api,
+    manager: Api,
+}
+
+impl Follower {
+    fn start() -> Self {
+        let (registry, (table_tx, table)) = (Metrics::new(), watch::channel(Arc::default()));
+        let (metrics, table) = (ApiMetrics::new(&registry), TableWatch::from_channel(table));
+        let proxy = Proxy::new(metrics.clone());
+        let (tracker, tracked_table) = (proxy.clone(), table.clone());
+        tokio::spawn(async move { tracker.track_upstream(tracked_table).await });
+        let token = Secret::default();
+        let runtime_dir = Arc::default();
+        let instance = "api@0".parse().unwrap();
+        let state = FollowerState {
+            proxy,
+            auth: wk_api::http::auth::AuthConfig { token, allowed_origins: [].into() },
+            runtime_dir,
+            table,
+            instance,
+            metrics,
+            registry,
+        };
+        let port = |port| {
+            let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+            let (router, connections) = (router(port, state.clone()), state.metrics.connections.clone());
+            let (server, _) =
+                listen::serve(&listener, None, router, connections, port.timeouts(&wk_config::Config::default()), CancellationToken::new())
+                    .unwrap();
+            tokio::spawn(server);
+            Api::new(format!("http://{}", listener.local_addr().unwrap())).unwrap()
+        };
+        Self { table_tx, http: port(Port::Http), manager: port(Port::Manager) }
+    }
+
+    fn follow(&self, serving_node: &ApiProcess, node_id: u32) {
+        let previous = Arc::clone(&self.table_tx.borrow());
+        let cluster = ClusterTable { epoch: previous.epoch + 1, nodes: vec![serving_node.table(node_id)], ..Default::default() };
+        let local = node::Table { epoch: 1, node_id: 1001, ..Default::default() };
+        self.table_tx.send_replace(Arc::new(Table::merged(local, cluster, &previous)));
+    }
+}
+
+#[tokio::test]
+async fn forwarded_send_survives_failover() {
+    let (mut first, follower) = (ApiProcess::start("").await, Follower::start());
+    follower.follow(&first, 1002);
+    first.admit().await;
+    assert_eq!(follower.http.get("/health").await.unwrap(), first.http.get("/health").await.unwrap());
+    follower.http.set_token("u1", "t1", 0).await.unwrap();
+    assert_eq!(first.peers.state.tokens.lock()[0].token, "t1");
+    let session = follower.manager.post_ok("/manager/login", &json!({"username": "ann", "password": "pwd"})).await.unwrap();
+    assert_eq!(session["username"], "ann");
+
+    let peers = first.peers.clone();
+    peers.state.is_holding.store(true, Ordering::SeqCst);
+    let sending = tokio::spawn({
+        let http = follower.http.clone();
+        async move { http.post("/message/send", &json!({"channel_id": "g1", "channel_type": 2, "payload": "aGk="})).await }
+    });
+    eventually(|| (peers.held_count() == 1).then_some(())).await;
+    let mut next = first.kill_and_restart("").await;
+    follower.follow(&next, 1003);
+    next.admit().await;
+    eventually(|| (peers.held_count() == 2).then_some(())).await;
+    peers.release();
+    let (status, response) = sending.await.unwrap().unwrap();
+    assert_eq!(status, 200, "{response}");
+    // The real cluster stores only one of two messages with the same sender, `client_msg_no` and text. The fake cluster stores both.
+    let client_msg_nos: Vec<_> =
+        follower.http.history("u1", "g1", 2).await.unwrap().into_iter().map(|message| message["client_msg_no"].clone()).collect();
+    assert_eq!(client_msg_nos, [response["data"]["client_msg_no"].clone(), response["data"]["client_msg_no"].clone()]);
+    next.terminate();
+    assert_eq!(next.exit_code().await, Some(0), "idle connections of a copy do not delay the exit");
+}

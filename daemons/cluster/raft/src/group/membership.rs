@@ -1,0 +1,138 @@
+//! Membership, elections and leadership of a group.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use openraft::Instant as _;
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::raft::{VoteRequest, VoteResponse};
+use wk_types::NodeId;
+
+use super::Group;
+use crate::error::GroupError;
+use crate::types::{LogId, TypeConfig, to_raw_node_id};
+
+impl Group {
+    /// Adds a node that does not vote. It gets the log in the background.
+    pub async fn add_learner(&self, node: NodeId) -> Result<(), GroupError> {
+        self.enable_ticks();
+        self.inner.raft.add_learner(to_raw_node_id(node), (), false).await.map(drop).map_err(|error| self.map_membership_error(&error))
+    }
+
+    /// Sets the voters. Each must already be a voter or a learner. Previous voters that are not in the list leave the group.
+    pub async fn change_voters(&self, voters: &[NodeId]) -> Result<(), GroupError> {
+        self.enable_ticks();
+        let voters: BTreeSet<u64> = voters.iter().map(|node| to_raw_node_id(*node)).collect();
+        self.inner.raft.change_membership(voters, false).await.map(drop).map_err(|error| self.map_membership_error(&error))
+    }
+
+    /// Removes a node that does not vote.
+    pub async fn remove_learner(&self, node: NodeId) -> Result<(), GroupError> {
+        let change = openraft::ChangeMembers::RemoveNodes(BTreeSet::from([to_raw_node_id(node)]));
+        self.inner.raft.change_membership(change, false).await.map(drop).map_err(|error| self.map_membership_error(&error))
+    }
+
+    /// Whether this node may vote for a new leader. After a restart it must wait for one lease, because an earlier process may have promised a leader
+    /// not to vote for others.
+    pub(crate) fn can_vote(&self) -> bool {
+        self.inner.restarted_at.is_none_or(|restarted_at| restarted_at.elapsed() >= self.inner.options.election_timeout_max)
+    }
+
+    /// Whether a candidate is the leader that this node follows. Then that leader has restarted. This node may vote for it at once, because
+    /// it has only promised not to vote for others.
+    pub(crate) fn is_current_leader(&self, candidate: u64) -> bool {
+        self.leader().map(to_raw_node_id) == Some(candidate)
+    }
+
+    /// Answers whether this node would vote for a candidate, ignoring promises to the current leader.
+    pub(crate) fn pre_vote_response(&self, request: &VoteRequest<TypeConfig>) -> VoteResponse<TypeConfig> {
+        let (vote, last_log_id) = (self.inner.log.vote().unwrap_or(request.vote), self.inner.log.last());
+        VoteResponse::new(vote, last_log_id, request.last_log_id >= last_log_id && request.vote >= vote)
+    }
+
+    /// Whether this node may vote for a candidate whose log ends with `last_log_id`. It must not if it has lost confirmed entries that the
+    /// candidate lacks too, or if its own entries differ from those of the other nodes.
+    pub(crate) fn can_vote_for(&self, last_log_id: Option<&LogId>) -> bool {
+        self.inner.log.is_sufficient_log(last_log_id) && !self.has_diverged()
+    }
+
+    /// Whether this node has applied entries that the leader does not have.
+    pub(crate) fn has_diverged(&self) -> bool {
+        self.inner.progress.diverged.load(Ordering::Relaxed)
+    }
+
+    /// Whether this node has all entries that it had confirmed, and none that the other nodes do not have.
+    pub fn is_replica_intact(&self) -> bool {
+        !self.inner.log.has_lost_entries() && !self.has_diverged()
+    }
+
+    /// When this node was found to have entries that the other nodes had lost. `None`: never. Unit: ms since 1970.
+    pub fn diverged_at_ms(&self) -> Option<i64> {
+        Some(self.inner.log.defects().diverged_at_ms).filter(|at| *at > 0)
+    }
+
+    /// Sets whether a raft timer starts an election when the leader is silent.
+    pub fn set_auto_election(&self, enabled: bool) {
+        self.inner.raft.runtime_config().elect(enabled);
+    }
+
+    /// Time since this node last heard from a leader.
+    ///
+    /// # Errors
+    /// [`GroupError::Fatal`].
+    pub async fn since_leader_contact(&self) -> Result<Duration, GroupError> {
+        let elapsed = self.inner.raft.with_raft_state(|state| state.vote_last_modified().map(|at| at.elapsed())).await;
+        let elapsed = elapsed.map_err(|_| GroupError::Fatal)?;
+        Ok(elapsed.or_else(|| self.inner.restarted_at.map(|restarted_at| restarted_at.elapsed())).unwrap_or_default())
+    }
+
+    /// Starts an election now. This has no effect while the other nodes hear from a leader, or if they have more entries.
+    ///
+    /// # Errors
+    /// [`GroupError::Fatal`].
+    pub async fn campaign(&self) -> Result<(), GroupError> {
+        if !self.can_vote() || !self.is_replica_intact() || self.is_leader() {
+            return Ok(());
+        }
+        self.inner.raft.trigger().elect(true).await.map_err(|_| GroupError::Fatal)
+    }
+
+    /// Whether this node has applied everything that was acknowledged before the current term.
+    #[must_use]
+    pub fn has_applied_current_term(&self) -> bool {
+        let term = self.inner.raft.metrics().borrow_watched().current_term;
+        self.inner.progress.applied.lock().log_id.is_some_and(|id| id.leader_id.term == term)
+    }
+
+    /// Transfers the leadership to `node`, which becomes the leader as soon as its log is complete. Returns before that.
+    ///
+    /// # Errors
+    /// [`GroupError::NotLeader`], [`GroupError::Fatal`].
+    pub async fn transfer_leader(&self, node: NodeId) -> Result<(), GroupError> {
+        if !self.is_leader() {
+            return Err(GroupError::NotLeader { leader_hint: self.leader() });
+        }
+        self.inner.raft.trigger().transfer_leader(to_raw_node_id(node)).await.map_err(|_| GroupError::Fatal)
+    }
+
+    /// Enables the timers, which a group with several members needs.
+    pub(crate) fn enable_ticks(&self) {
+        self.inner.is_sole_member.store(false, Ordering::Relaxed);
+        self.inner.raft.runtime_config().tick(true);
+    }
+
+    fn map_membership_error(&self, error: &RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> GroupError {
+        match error {
+            RaftError::Fatal(_) => GroupError::Fatal,
+            RaftError::APIError(ClientWriteError::ForwardToLeader(_) | ClientWriteError::LogEntryDiscarded(_)) => {
+                GroupError::NotLeader { leader_hint: self.leader() }
+            }
+            RaftError::APIError(ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_))) => {
+                GroupError::ChangeInProgress
+            }
+            RaftError::APIError(_) => GroupError::InvalidMembers,
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Newest messages and counts of channels, from which conversations are built.
+
+use wk_proto::cluster::v1 as pb;
+use wk_store::{Cf, ChannelNumber, DataDb, StoreError, keys};
+use wk_types::Bucket;
+
+use super::read::{SeqRange, read_channel, read_newest, row_key};
+use super::rows::{ChannelRow, decode_seq, len_u32, seq_u32};
+use super::tombstones;
+use crate::error::Refusal;
+use crate::limits::{RESPONSE_BYTES_MAX, ROWS_MAX, UNREAD_TOMBSTONES_MAX};
+
+/// State of a channel's log, as a user sees it.
+pub fn read_head(db: &DataDb, query: &pb::HeadOf) -> Result<pb::Head, Refusal> {
+    let channel_ref = query.channel.as_ref().ok_or_else(|| Refusal::rejected("query has no channel"))?;
+    let (bucket, Some(row)) = read_channel(db, channel_ref)? else { return Ok(pb::Head::default()) };
+    Ok(build_head(db, bucket, &row, query)?)
+}
+
+fn build_head(db: &DataDb, bucket: Bucket, row: &ChannelRow, query: &pb::HeadOf) -> Result<pb::Head, StoreError> {
+    let last_sent_seq = if query.uid.is_empty() { 0 } else { last_seq_of_sender(db, bucket, row, keys::hash_uid(&query.uid))? };
+    let (first, first_ms) = (seq_u32(row.first_seq), i64::from(row.first_time_s) * 1000);
+    let floor = query.counted.unwrap_or(query.floor).max(last_sent_seq).max(first.saturating_sub(1));
+    let missing = tombstones::count_from(db, bucket, row, u64::from(floor) + 1, UNREAD_TOMBSTONES_MAX)?;
+    let from = if query.newest == 0 { 0 } else { tombstones::first_of_newest_sent(db, bucket, row, query.newest.into())? };
+    Ok(pb::Head {
+        first,
+        last: seq_u32(row.last_seq),
+        last_ms: row.last_time_ms,
+        own: last_sent_seq,
+        gone: seq_u32(missing),
+        first_ms,
+        from: seq_u32(from),
+    })
+}
+
+/// Sequence number of the sender's newest message. 0: unknown.
+pub(crate) fn last_seq_of_sender(db: &DataDb, bucket: Bucket, row: &ChannelRow, sender_hash: u64) -> Result<u32, StoreError> {
+    let Some(senders) = &row.senders else { return Ok(0) };
+    match senders.last_seq_of(sender_hash) {
+        Some(seq) => Ok(seq),
+        None if senders.is_full() => {
+            let value = db.get(Cf::Idx, keys::idx_sender_seq(bucket, ChannelNumber(row.channel_number), sender_hash))?;
+            value.map_or(Ok(0), |value| decode_seq(&value).map(seq_u32))
+        }
+        None => Ok(0),
+    }
+}
+
+/// States of several channels, with their newest messages. If the response gets too large, it omits the remaining channels, but always contains the
+/// first one.
+pub fn read_recent(db: &DataDb, request: &pb::RecentRequest) -> Result<pb::RecentReply, Refusal> {
+    if request.channels.is_empty() || len_u32(request.channels.len()) > ROWS_MAX || request.limit > ROWS_MAX {
+        return Err(Refusal::rejected("number of channels or limit is out of range"));
+    }
+    let (mut reply, mut bytes) = (pb::RecentReply::default(), 0);
+    for chunk in request.channels.chunks(READ_BATCH_ROWS) {
+        for (query, channel_row) in chunk.iter().zip(read_channel_rows(db, chunk)?) {
+            let recent = recent_for_channel(db, query, channel_row, request.limit)?;
+            bytes += recent.records.len();
+            if bytes > RESPONSE_BYTES_MAX && !reply.channels.is_empty() {
+                return Ok(reply);
+            }
+            reply.channels.push(recent);
+        }
+    }
+    Ok(reply)
+}
+
+/// Number of channel rows per batch read. One batch costs less than single reads.
+pub(crate) const READ_BATCH_ROWS: usize = 256;
+
+/// Bucket and row of each channel. `None`: the channel has no messages.
+fn read_channel_rows(db: &DataDb, queries: &[pb::HeadOf]) -> Result<Vec<Option<(Bucket, ChannelRow)>>, Refusal> {
+    let locate = |query: &pb::HeadOf| row_key(query.channel.as_ref().ok_or_else(|| Refusal::rejected("query has no channel"))?);
+    let locations = queries.iter().map(locate).collect::<Result<Vec<_>, _>>()?;
+    let keys: Vec<&[u8]> = locations.iter().map(|(_, key)| &key[..]).collect();
+    let rows = locations.iter().zip(db.multi_get(Cf::Chan, &keys)?);
+    let decode_row = |((bucket, _), value): (&(Bucket, Vec<u8>), Option<bytes::Bytes>)| {
+        value.map(|value| Ok((*bucket, ChannelRow::decode(&value)?))).transpose()
+    };
+    Ok(rows.map(decode_row).collect::<Result<_, StoreError>>()?)
+}
+
+/// State of a channel, with its newest messages.
+pub(crate) fn recent_for_channel(
+    db: &DataDb,
+    query: &pb::HeadOf,
+    channel_row: Option<(Bucket, ChannelRow)>,
+    limit: u32,
+) -> Result<pb::Recent, Refusal> {
+    let Some((bucket, row)) = channel_row else {
+        return Ok(pb::Recent { head: Some(pb::Head::default()), ..pb::Recent::default() });
+    };
+    let mut recent = pb::Recent { head: Some(build_head(db, bucket, &row, query)?), ..pb::Recent::default() };
+    let seq_range =
+        SeqRange { bucket, channel_number: row.channel_number, first: row.first_seq.max(u64::from(query.floor) + 1), last: row.last_seq };
+    if limit > 0 && seq_range.first <= seq_range.last {
+        let (count, records) = read_newest(db, &seq_range, usize::try_from(limit).unwrap_or(usize::MAX))?;
+        (recent.count, recent.records) = (len_u32(count), records);
+    }
+    Ok(recent)
+}

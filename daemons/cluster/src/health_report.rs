@@ -1,0 +1,101 @@
+//! Reports the state of the cluster in metrics, and the state of this node to `wkctl status` and `/readyz`. Problems of other nodes do not change the
+//! state of this one.
+
+use tokio::sync::watch;
+use tokio::time::sleep;
+use wk_lifecycle::Context;
+use wk_proto::cluster::v1::{Code, NodesReply};
+
+use crate::error::Refusal;
+use crate::limits::STATS_INTERVAL;
+use crate::metrics::ClusterMetrics;
+use crate::rpc::nodes::NodesService;
+use crate::service::{DISK_SPACE_COMPONENT, MAJORITY_COMPONENT};
+
+/// Reported state of a component of this daemon.
+#[derive(Debug, Default, PartialEq)]
+struct ComponentHealth {
+    /// Whether the component works. `text` may be set even if it does.
+    is_healthy: bool,
+    text: Option<String>,
+}
+
+/// Updates the reports until the process ends. A reported problem does not make the daemon unready, because its other functions still work.
+pub(crate) async fn report_loop(
+    context: Context,
+    nodes: NodesService,
+    mut refusal: watch::Receiver<Option<Refusal>>,
+    metrics: ClusterMetrics,
+) {
+    let shutdown = context.shutdown_token();
+    loop {
+        let disk_full = refusal.borrow_and_update().clone().filter(|refusal| refusal.code == Code::DiskFull);
+        let reply = nodes.cluster_status();
+        metrics.update(&reply);
+        for (component, ComponentHealth { is_healthy, text }) in [
+            (DISK_SPACE_COMPONENT, disk_space_health(&reply, disk_full.map(|disk_full| disk_full.detail.into_owned()))),
+            (MAJORITY_COMPONENT, majority_health(&reply)),
+        ] {
+            context.set_component_status(component, is_healthy, text);
+        }
+        // Cancel-safe: all branches only wait.
+        tokio::select! {
+            changed = refusal.changed() => if changed.is_err() { return },
+            () = sleep(STATS_INTERVAL) => {}
+            () = shutdown.cancelled() => return,
+        }
+    }
+}
+
+/// Whether messages can be stored. `disk_full`: reason why this node has no space. A full local disk is not a failure while another node serves.
+fn disk_space_health(reply: &NodesReply, disk_full: Option<String>) -> ComponentHealth {
+    let remote_problem = Some(&reply.nothing_stored).filter(|reason| !reason.is_empty() && !reply.no_majority && reply.home != reply.node);
+    match remote_problem {
+        Some(reason) => ComponentHealth { is_healthy: false, text: Some(format!("nothing is stored: {reason}")) },
+        None => ComponentHealth { is_healthy: disk_full.is_none() || reply.home != reply.node, text: disk_full },
+    }
+}
+
+/// Whether clients of this node can send and receive messages.
+fn majority_health(reply: &NodesReply) -> ComponentHealth {
+    let no_majority_text = reply.no_majority.then(|| format!("nothing is stored: {}", reply.nothing_stored));
+    let unserved_local = reply.nodes.iter().find(|node| node.id == reply.node && node.no_clients);
+    let text = no_majority_text
+        .or_else(|| unserved_local.map(|_| format!("this node takes no clients, because node {} does not deliver to them", reply.home)));
+    ComponentHealth { is_healthy: text.is_none(), text }
+}
+
+#[cfg(test)]
+mod tests {
+    use wk_proto::cluster::v1::NodeState;
+
+    use super::*;
+
+    #[test]
+    fn full_disk_is_unhealthy_only_on_serving_node() {
+        let disk_full = || Some("the disk is full".to_owned());
+        let reply = |node, reason: &str| NodesReply { node, home: 1, nothing_stored: reason.into(), ..NodesReply::default() };
+        assert_eq!(
+            disk_space_health(&reply(1, "node 1 says: full"), disk_full()),
+            ComponentHealth { is_healthy: false, text: disk_full() }
+        );
+        assert_eq!(
+            disk_space_health(&reply(2, ""), disk_full()),
+            ComponentHealth { is_healthy: true, text: disk_full() },
+            "others store them"
+        );
+        assert_eq!(disk_space_health(&reply(2, "node 1 says: full"), None).text.unwrap(), "nothing is stored: node 1 says: full");
+        assert_eq!(disk_space_health(&reply(1, ""), None), ComponentHealth { is_healthy: true, text: None });
+    }
+
+    #[test]
+    fn unhealthy_only_without_majority_or_deliveries() {
+        let reply = |no_majority, unserved_node| {
+            let nodes = vec![NodeState { id: unserved_node, no_clients: true, ..NodeState::default() }];
+            NodesReply { node: 2, home: 1, no_majority, nothing_stored: "node 1 is away".into(), nodes, ..NodesReply::default() }
+        };
+        assert_eq!(majority_health(&reply(true, 0)).text.unwrap(), "nothing is stored: node 1 is away");
+        assert!(majority_health(&reply(false, 2)).text.unwrap().contains("node 1 does not deliver"));
+        assert_eq!(majority_health(&reply(false, 3)), ComponentHealth { is_healthy: true, text: None });
+    }
+}

@@ -1,0 +1,257 @@
+//! Background work of the node: decides whether writes are accepted, updates gauges, flushes the state and purges the log.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
+use wk_config::DiskSpace;
+use wk_proto::cluster::v1::Code;
+use wk_raft::{Group, Groups};
+use wk_store::limits::FLUSH_THRESHOLD_BYTES;
+use wk_store::{DataDb, LogWriter, RaftDb, StoreError, WriterStats, abort_process};
+use wk_telemetry::{IntCounter, IntGauge};
+use wk_types::features::SINGLE_NODE_AUTO;
+
+use crate::append::WriteGate;
+use crate::error::Refusal;
+use crate::limits::{SLOW_SYNC_THRESHOLD, SLOW_SYNCS_MAX, STATS_INTERVAL, STORAGE_STALL_TIMEOUT};
+use crate::metrics::Metrics;
+use crate::node::{ClusterState, Layout};
+use crate::rpc::{Dispatcher, admin};
+
+/// Interval at which the size of the unflushed state is checked.
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Delay before the next attempt to raise the features.
+const RAISE_RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// Work that is done once a second.
+#[derive(Debug)]
+pub struct Maintenance {
+    pub dispatcher: Arc<Dispatcher>,
+    pub writer: LogWriter,
+    pub log: RaftDb,
+    /// Folders of the state and of the log.
+    pub folders: [PathBuf; 2],
+    /// Writes are refused when less space is free on the disk of one of these folders. Unit: bytes.
+    pub disk_reserve_bytes: u64,
+    /// Passes the decision to writers.
+    pub gate: Arc<WriteGate>,
+}
+
+impl Maintenance {
+    pub async fn run(self, stop: CancellationToken) {
+        let mut ticks = tokio::time::interval(STATS_INTERVAL);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+        let (mut last_stats, mut syncs) = (WriterStats::default(), SlowSyncs::default());
+        loop {
+            // Cancel-safe: both only wait.
+            tokio::select! {
+                _ = ticks.tick() => {}
+                () = stop.cancelled() => return,
+            }
+            self.update_write_gate(&mut syncs);
+            self.abort_if_group_failed();
+            if let Err(err) = self.dispatcher.shards.refresh_content_epoch() {
+                tracing::warn!(%err, "restores cannot be read");
+            }
+            last_stats = self.update_metrics(&last_stats);
+        }
+    }
+
+    /// Ends the process if a group has failed: a partly working node does more harm than a node that is down.
+    fn abort_if_group_failed(&self) {
+        if let Some(group) = self.dispatcher.shards.groups().list().iter().find(|group| group.has_failed()) {
+            tracing::error!(group = group.id().0, "group has failed, aborting");
+            std::process::abort();
+        }
+    }
+
+    /// Decides whether writes are accepted.
+    fn update_write_gate(&self, syncs: &mut SlowSyncs) {
+        let refusal = self.check_disk_space().or_else(|| self.check_write_stall());
+        let grace =
+            if refusal.as_ref().is_some_and(|refusal| refusal.code == Code::DiskFull) { Duration::ZERO } else { STORAGE_STALL_TIMEOUT };
+        let outage = refusal.as_ref().map(|refusal| (refusal.detail.clone().into_owned(), grace));
+        let slow_reason = self.check_slow_log(syncs);
+        if self.gate.set_log_slow(slow_reason.is_some()) {
+            match &slow_reason {
+                Some(reason) => tracing::error!(%reason, "the log is too slow"),
+                None => tracing::info!("the log is fast enough again"),
+            }
+        }
+        self.gate.set_outage(outage.or(slow_reason.map(|reason| (reason, Duration::ZERO))));
+        let detail = refusal.as_ref().map(|refusal| refusal.detail.clone());
+        if self.gate.set_refusal(refusal) {
+            match detail {
+                Some(reason) => tracing::error!(%reason, "writes are refused"),
+                None => tracing::info!("writes are taken again"),
+            }
+        }
+    }
+
+    fn check_disk_space(&self) -> Option<Refusal> {
+        let read_disk =
+            |folder: &PathBuf| DiskSpace::for_folder(folder).inspect_err(|err| tracing::warn!(%err, "free space cannot be read")).ok();
+        let disk_space = self.folders.iter().filter_map(read_disk).min_by_key(|disk_space| disk_space.free_bytes)?;
+        set_gauge(&self.dispatcher.metrics.store.disk_free_bytes, disk_space.free_bytes);
+        let is_low = disk_space.is_full(self.disk_reserve_bytes.saturating_mul(2), self.gate.is_disk_low());
+        if self.gate.set_disk_low(is_low) {
+            match is_low {
+                true => tracing::warn!(
+                    free = disk_space.free_bytes,
+                    "disk space is low: events that wait for backends are dropped, the oldest first"
+                ),
+                false => tracing::info!("the disk has room again"),
+            }
+        }
+        let is_full = disk_space.is_full(self.disk_reserve_bytes, self.gate.is_disk_full());
+        is_full.then(|| Refusal::disk_full(disk_space.full_message(self.disk_reserve_bytes)))
+    }
+
+    /// Refuses writes when the compaction of the state database is too far behind. Otherwise RocksDB would block the writes, and with them the
+    /// threads of the groups.
+    fn check_write_stall(&self) -> Option<Refusal> {
+        let db = self.dispatcher.shards.db();
+        db.is_write_stalled().then(|| Refusal::overloaded("the state database is behind with the compaction of its files"))
+    }
+
+    /// Detects a log disk that hangs or is too slow: it returns no error, and writes wait for it.
+    fn check_slow_log(&self, syncs: &mut SlowSyncs) -> Option<String> {
+        let (stats, [_, folder]) = (self.writer.stats(), &self.folders);
+        let problem = match syncs.record(stats.syncs, stats.sync_micros) {
+            _ if stats.current_write_time > STORAGE_STALL_TIMEOUT => {
+                format!("has not finished a write for {} s", stats.current_write_time.as_secs())
+            }
+            Some(average) => format!("needs {:.1} s for each write", average.as_secs_f64()),
+            None => return None,
+        };
+        Some(format!("the disk of {} {problem}: look for its errors with `dmesg`, and replace it", folder.display()))
+    }
+
+    fn update_metrics(&self, previous: &WriterStats) -> WriterStats {
+        let metrics = &self.dispatcher.metrics;
+        let store = &metrics.store;
+        let current = self.writer.stats();
+        let add_delta = |counter: &IntCounter, new: u64, old: u64| counter.inc_by(new.saturating_sub(old));
+        add_delta(&store.syncs, current.syncs, previous.syncs);
+        add_delta(&store.sync_items, current.items, previous.items);
+        add_delta(&store.sync_bytes, current.bytes, previous.bytes);
+        add_delta(&store.sync_micros, current.sync_micros, previous.sync_micros);
+        add_delta(&store.queue_refused, current.refused, previous.refused);
+        set_gauge(&store.sync_micros_max, current.sync_micros_max);
+        set_gauge(&store.queue_items, current.queue_items);
+        set_gauge(&store.queue_bytes, current.queue_bytes);
+        let (data, log) = (self.dispatcher.shards.db().stats(), self.log.stats());
+        set_gauge(&store.memtable_bytes, data.memtables_bytes + log.memtables_bytes);
+        set_gauge(&store.disk_bytes, data.files_bytes + log.files_bytes);
+        set_gauge(&store.unflushed_bytes, data.unflushed_bytes);
+        let mut leaders = [0, 0, 0];
+        for group in self.dispatcher.shards.groups().list().iter().filter(|group| group.is_leader()) {
+            let kind = match admin::group_kind_name(group.id().0) {
+                "node" => &mut leaders[0],
+                "slot" => &mut leaders[1],
+                _ => &mut leaders[2],
+            };
+            *kind += 1;
+        }
+        leaders.into_iter().enumerate().for_each(|(kind, count)| metrics.leaders.at(kind).set(count));
+        current
+    }
+}
+
+/// Counts the slow syncs of the log since the last fast one.
+#[derive(Debug, Default)]
+struct SlowSyncs {
+    /// Number and total duration of all syncs at the last check. Unit of the duration: µs.
+    totals: (u64, u64),
+    count: u64,
+    latest: Duration,
+}
+
+impl SlowSyncs {
+    /// Records the new totals. Returns the duration of the latest syncs if too many in a row were slow.
+    fn record(&mut self, syncs: u64, micros: u64) -> Option<Duration> {
+        let previous = std::mem::replace(&mut self.totals, (syncs, micros));
+        let new_syncs = syncs.saturating_sub(previous.0);
+        if let Some(average) = micros.saturating_sub(previous.1).checked_div(new_syncs) {
+            self.latest = Duration::from_micros(average);
+            self.count = if self.latest > SLOW_SYNC_THRESHOLD { self.count + new_syncs } else { 0 };
+        }
+        (self.count >= SLOW_SYNCS_MAX).then_some(self.latest)
+    }
+}
+
+fn set_gauge(gauge: &IntGauge, value: u64) {
+    gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
+}
+
+/// Enables new features after an upgrade, once this program has run for `initial_delay`. This happens only on a single node. In a cluster the operator must
+/// enable them, because another node may still run an older program.
+pub async fn raise_features(group: Group, cluster_state: ClusterState, db: DataDb, initial_delay: Duration, stop: CancellationToken) {
+    let mut delay = initial_delay;
+    while cluster_state.members().serving_node().is_none()
+        && cluster_state.layout().is_some_and(|layout| layout.features < SINGLE_NODE_AUTO)
+    {
+        // Cancel-safe: both only wait.
+        tokio::select! {
+            () = tokio::time::sleep(delay) => {}
+            () = stop.cancelled() => return,
+        }
+        match group.propose(Layout::raise_features_command(SINGLE_NODE_AUTO)).await {
+            Ok(_) => {
+                tracing::info!(features = SINGLE_NODE_AUTO, "new features are in use: older programs refuse these data from now on");
+                // Writes the features to the state now. An older program then refuses the data with a clear error, instead of stopping at an unknown
+                // command in the log.
+                if let Err(error) = blocking_flush(&db).await {
+                    abort_process(&error);
+                }
+            }
+            Err(err) => tracing::warn!(%err, "new features cannot be used yet"),
+        }
+        delay = RAISE_RETRY_DELAY;
+    }
+}
+
+/// Flushes the state when the unflushed data are large or old enough, and then purges the flushed entries from the log.
+pub async fn flush_loop(groups: Groups, db: DataDb, interval: Duration, metrics: Metrics, stop: CancellationToken) {
+    let mut last_flush = Instant::now();
+    loop {
+        // Cancel-safe: both only wait.
+        tokio::select! {
+            () = tokio::time::sleep(FLUSH_POLL_INTERVAL) => {}
+            () = stop.cancelled() => return,
+        }
+        let unflushed = db.unflushed_bytes();
+        let is_due = unflushed >= FLUSH_THRESHOLD_BYTES || (last_flush.elapsed() >= interval && unflushed > 0);
+        if !is_due {
+            continue;
+        }
+        let started = Instant::now();
+        if let Err(error) = groups.flush_and_purge(async || blocking_flush(&db).await).await {
+            abort_process(&error);
+        }
+        last_flush = Instant::now();
+        metrics.store.flushes.inc();
+        set_gauge(&metrics.store.flush_last_ms, u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX));
+    }
+}
+
+pub(crate) async fn blocking_flush(db: &DataDb) -> Result<(), StoreError> {
+    let db = db.clone();
+    spawn_blocking(move || db.flush()).await.unwrap_or(Err(StoreError::Stopped))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disk_is_slow_after_several_slow_syncs_until_a_fast_one() {
+        let mut syncs = SlowSyncs::default();
+        let totals = [(1, 9_000), (50, 9_100), (51, 11_100), (52, 13_100), (52, 13_100), (53, 15_100), (53, 15_100), (54, 15_101)];
+        let slow = totals.map(|(count, ms)| syncs.record(count, ms * 1_000).map(|average| average.as_secs()));
+        assert_eq!(slow, [None, None, None, None, None, Some(2), Some(2), None]);
+    }
+}

@@ -1,0 +1,233 @@
+//! First start after a restore, which turns the restored data into a new cluster.
+//!
+//! `wkctl restore` leaves a marker file next to the database. While the marker exists, each start first creates a new identity, removes
+//! all other nodes from the database, and begins raft logs that continue where the database ends. Each step can be repeated, and the marker is removed
+//! last, so a start may be killed at any time. If the old node comes back, it does not belong to the new cluster.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
+
+use wk_backup::RestoreMarker;
+use wk_raft::RestoredGroup;
+use wk_store::keys::{self, SysKind, sys};
+use wk_store::{Batch, Cf, DataDb, Durability, GroupId, LogBackend, LogWrite, Options, RaftDb, StoreError};
+use wk_types::{NodeId, features};
+
+use super::state_machine::{FEATURE_VERSION, Layout};
+use super::{Identity, NODE_GROUP, channel_group};
+use crate::channel::cursors::{Cursors, DISPATCH};
+use crate::channel::restore_gap::{Restore, Restores};
+use crate::channel::rows::{CursorsRow, decode_number, encode_number};
+use crate::config::Config;
+use crate::engine::OpenError;
+use crate::files::{remove, replace};
+use crate::ids::recovery;
+use crate::retention::safeguards::next_message_time;
+use crate::shard::spool;
+
+/// File in the folder of the raft log. It contains the id of the cluster for which the log was created.
+const LOG_OWNER_FILE: &str = "restored";
+/// A consumer counts as up to date if its next message or event was younger than this at the time of the backup. The old node is then assumed to have
+/// delivered the consumer's remaining entries after the backup. Unit: ms.
+const CONSUMER_LAG_MAX_MS: i64 = 60_000;
+/// Number of channel numbers that are skipped after a repair, because the repair may have lost the newest value of the allocator.
+const CHANNEL_NUMBER_GAP: u64 = 1 << 40;
+
+/// The year 10000. Later times are shown as plain numbers, because they cannot be formatted. Unit: ms since 1970.
+const FORMATTABLE_TIME_MAX_MS: u64 = 253_402_300_800_000;
+
+/// The restored data cannot be used. Nothing is lost, and the next start tries again.
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    /// The clock is earlier than the backup, so new messages would seem older than the restored ones.
+    #[error("the clock says {now}, but the backup that was restored is of {backup_time}: set the clock")]
+    ClockBehind {
+        now: String,
+        /// Time of the backup.
+        backup_time: String,
+    },
+    /// The data were protected by settings that this node lacks. Without them anybody could get in.
+    #[error(
+        "the restored data were protected by settings that this node lacks: {}. Set them as in wukongim.restored.yaml, which `wkctl restore` has written, \
+         or start the node with that file. To do without them, restore with --other-settings", missing.join(", ")
+    )]
+    MissingSettings {
+        /// The missing settings, in the form of the configuration file.
+        missing: Vec<String>,
+    },
+    /// The log folder contains the log of other data.
+    #[error("{} has the raft log of other data, not of those that were restored: move its files away, or set storage.raftDir to an empty folder", folder.display())]
+    ForeignLog {
+        /// Folder of the log.
+        folder: PathBuf,
+    },
+    /// The database has no layout of a cluster.
+    #[error("the restored state in {} lacks the layout of the cluster: restore another backup", folder.display())]
+    MissingLayout {
+        /// Folder of the database.
+        folder: PathBuf,
+    },
+    /// Reading or writing a small file failed.
+    #[error("{operation} {}", path.display())]
+    Io {
+        operation: &'static str,
+        path: PathBuf,
+        #[source]
+        source: io::Error,
+    },
+}
+
+fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> RestoreError {
+    let path = path.to_owned();
+    move |source| RestoreError::Io { operation, path, source }
+}
+
+/// Whether the next start is the first one after a restore.
+pub fn is_pending(config: &Config) -> bool {
+    config.backup_files.data_dir.join(RestoreMarker::PATH).exists()
+}
+
+/// Turns the restored data into a new cluster. Does nothing if there is no marker of a restore. The caller holds the lock of the data folder. `now_ms`:
+/// ms since 1970. Blocking.
+pub fn finish_restore(config: &Config, options: &Options, now_ms: i64) -> Result<(), OpenError> {
+    let marker_path = config.backup_files.data_dir.join(RestoreMarker::PATH);
+    let Some(marker) = RestoreMarker::read(&config.backup_files.data_dir).map_err(io_error("read", &marker_path))? else { return Ok(()) };
+    let backup_ms = i64::try_from(marker.created_at_ms).unwrap_or(i64::MAX);
+    if now_ms < backup_ms {
+        return Err(RestoreError::ClockBehind { now: format_time(now_ms), backup_time: format_time(backup_ms) }.into());
+    }
+    let missing = marker.missing_protections(&config.backup_files.protections);
+    if !missing.is_empty() {
+        return Err(RestoreError::MissingSettings { missing }.into());
+    }
+    let identity = Identity::load_or_create(&config.folder, config.node, false)?;
+    claim_log(&config.raft_folder, &identity.cluster_id)?;
+    let id_time_max_ms = i64::try_from(marker.id_time_max_ms).unwrap_or(i64::MAX);
+    let restore = Restore { backup_ms, restored_at_ms: now_ms, id_boundary_ms: id_time_max_ms, applied_index: 0 };
+    let log_writes = adopt_database(config, options, (&marker, restore), &identity)?;
+    let log = RaftDb::open(&config.raft_folder, options).map_err(OpenError::Store)?;
+    log.write(&log_writes.iter().collect::<Vec<_>>(), Durability::Synced).map_err(OpenError::Read)?;
+    recovery::raise_ceiling(&log, marker.id_time_max_ms, 0, now_ms).map_err(OpenError::Read)?;
+    drop(log);
+    remove(&marker_path).map_err(io_error("remove", &marker_path))?;
+    let owner_file = config.raft_folder.join(LOG_OWNER_FILE);
+    remove(&owner_file).map_err(io_error("remove", &owner_file))?;
+    tracing::info!(
+        moment = format_time(backup_ms),
+        before = marker.cluster,
+        cluster = identity.cluster_id,
+        "a backup was restored: it is a cluster of its own now"
+    );
+    Ok(())
+}
+
+/// Formats a time for operators.
+pub(super) fn format_time(ms: i64) -> String {
+    let system_time = u64::try_from(ms).ok().filter(|ms| *ms < FORMATTABLE_TIME_MAX_MS).map(|ms| UNIX_EPOCH + Duration::from_millis(ms));
+    system_time.map_or_else(|| ms.to_string(), |time| humantime::format_rfc3339_seconds(time).to_string())
+}
+
+/// Claims the log folder for the restored data, and refuses it if it has a log of other data. The folder may be on another disk that the restore left
+/// as it was.
+fn claim_log(folder: &Path, cluster_id: &str) -> Result<(), RestoreError> {
+    let owner_file = folder.join(LOG_OWNER_FILE);
+    if fs::read_to_string(&owner_file).is_ok_and(|owner| owner == cluster_id) {
+        return Ok(());
+    }
+    if folder.join("CURRENT").exists() {
+        return Err(RestoreError::ForeignLog { folder: folder.to_owned() });
+    }
+    fs::create_dir_all(folder).and_then(|()| replace(&owner_file, cluster_id)).map_err(io_error("write", &owner_file))
+}
+
+/// Changes the database so that it belongs to this node alone. Returns the first log entries of its groups.
+fn adopt_database(
+    config: &Config,
+    options: &Options,
+    source: (&RestoreMarker, Restore),
+    identity: &Identity,
+) -> Result<Vec<LogWrite>, OpenError> {
+    let ((marker, restore), folder) = (source, config.folder.join("data"));
+    if marker.salvage {
+        tracing::warn!(folder = %folder.display(), "the database is repaired, which reads all of it");
+        DataDb::repair(&folder, options).map_err(OpenError::Store)?;
+    }
+    let db = DataDb::open(&folder, options).map_err(OpenError::Store)?;
+    let layout = Layout::load(&db).map_err(OpenError::Read)?.ok_or(RestoreError::MissingLayout { folder })?;
+    if layout.features > FEATURE_VERSION {
+        return Err(OpenError::UnsupportedFeatures { found: layout.features, supported: FEATURE_VERSION });
+    }
+    let mut batch = Batch::new();
+    // No older program has to read these data, so newer features can be enabled at once.
+    let features = layout.features.max(features::SINGLE_NODE_AUTO);
+    let layout = Layout { cluster_id: identity.cluster_id.as_str().into(), features, ..layout };
+    batch.delete(Cf::Sys, sys(SysKind::Members, NODE_GROUP));
+    batch.put(Cf::Sys, sys(SysKind::Identity, NODE_GROUP), layout.encode_row());
+    let groups = reset_memberships(&db, &mut batch, config.node).map_err(OpenError::Read)?;
+    for group in (0..layout.shard_count).map(channel_group) {
+        let applied_index = groups.iter().find(|restored| restored.log_write.group == group).map_or(0, |restored| restored.applied_index);
+        if marker.salvage {
+            fix_salvaged_rows(&db, &mut batch, group, applied_index).map_err(OpenError::Read)?;
+        }
+        record_restore(&db, &mut batch, group, Restore { applied_index, ..restore }).map_err(OpenError::Read)?;
+    }
+    let since_ms = u64::try_from(restore.backup_ms - CONSUMER_LAG_MAX_MS).unwrap_or(0);
+    let result = spool::remove_recent_queues(&db, &mut batch, since_ms).and_then(|()| db.write(&batch)).and_then(|()| db.flush());
+    result.map_err(OpenError::Read)?;
+    Ok(groups.into_iter().map(|restored| restored.log_write).collect())
+}
+
+/// Makes this node the only member of every raft group.
+fn reset_memberships(db: &DataDb, batch: &mut Batch, node: NodeId) -> Result<Vec<RestoredGroup>, StoreError> {
+    let mut groups = Vec::new();
+    for group in db.applied_groups()? {
+        let applied_record = db.get(Cf::Sys, sys(SysKind::Applied, group))?.unwrap_or_default();
+        let restored_group =
+            RestoredGroup::from_backup(group, applied_record, node).ok_or(StoreError::Malformed { what: "applied record" })?;
+        batch.put(Cf::Sys, sys(SysKind::Applied, group), &restored_group.applied_record);
+        groups.push(restored_group);
+    }
+    Ok(groups)
+}
+
+/// Records the restore in a channel group, and moves its consumers past the entries that the old node has delivered.
+fn record_restore(db: &DataDb, batch: &mut Batch, group: GroupId, restore: Restore) -> Result<(), StoreError> {
+    let mut restores = Restores::load(db, group)?;
+    restores.add(restore);
+    batch.put(Cf::Sys, sys(SysKind::Restores, group), restores.encode());
+    if let Some(cursors) = restored_cursors(db, group, &restore)? {
+        batch.put(Cf::Sys, sys(SysKind::Cursors, group), cursors.encode());
+    }
+    Ok(())
+}
+
+/// Makes the rows of a channel group consistent after a repair, which may bring back older versions of some rows.
+fn fix_salvaged_rows(db: &DataDb, batch: &mut Batch, group: GroupId, applied: u64) -> Result<(), StoreError> {
+    let allocator = sys(SysKind::Allocator, group);
+    let next = db.get(Cf::Sys, allocator)?.map_or(Ok(1), |value| decode_number(&value))?;
+    batch.put(Cf::Sys, allocator, encode_number(next + CHANNEL_NUMBER_GAP));
+    batch.delete(Cf::Sys, sys(SysKind::JournalHeads, group));
+    batch.delete_range(Cf::Jrnl, keys::jrnl(group, applied + 1), keys::jrnl(group, u64::MAX));
+    Ok(())
+}
+
+/// Calculates the new cursors of a group's consumers. A consumer that was behind at the time of the backup (see [`CONSUMER_LAG_MAX_MS`]) keeps its cursor. The
+/// other cursors move to the end of the journal, because the old node has delivered those entries. The cursors of the channel workers do not move:
+/// these workers read the entries again, marked as delivered.
+fn restored_cursors(db: &DataDb, group: GroupId, restore: &Restore) -> Result<Option<CursorsRow>, StoreError> {
+    let Some(value) = db.get(Cf::Sys, sys(SysKind::Cursors, group))? else { return Ok(None) };
+    let (mut row, end) = (CursorsRow::decode(&value)?, Cursors::load(db, group)?.newest().min(restore.applied_index));
+    // A position can be beyond the end of the log only after a repair.
+    row.truncated_upto = row.truncated_upto.min(restore.applied_index);
+    for cursor in &mut row.cursors {
+        cursor.index = cursor.index.min(restore.applied_index);
+        let was_behind = |timestamp_s: i64| timestamp_s * 1000 < restore.backup_ms - CONSUMER_LAG_MAX_MS;
+        let keeps_position = &*cursor.consumer == DISPATCH || next_message_time(db, group, cursor.index)?.is_some_and(was_behind);
+        if !keeps_position {
+            cursor.index = cursor.index.max(end);
+        }
+    }
+    Ok(Some(row))
+}

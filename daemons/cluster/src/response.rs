@@ -1,0 +1,91 @@
+//! Response to one request of a data stream.
+
+use tokio::sync::mpsc;
+use tonic::Status;
+use wk_proto::cluster::v1 as pb;
+use wk_proto::cluster::v1::reply::Result as ReplyResult;
+use wk_telemetry::IntGauge;
+use wk_types::features::to_reply;
+
+use crate::channel::changes::LastChange;
+use crate::error::Refusal;
+
+/// Item in a stream of responses.
+pub type StreamItem = Result<pb::Reply, Status>;
+
+/// Pending response to a request. Until it is sent, the request counts as in flight. If this value is dropped, the caller gets "unknown outcome".
+#[derive(Debug)]
+pub struct PendingResponse {
+    id: u64,
+    permit: Option<mpsc::OwnedPermit<StreamItem>>,
+    in_flight: IntGauge,
+    node_status: NodeStatus,
+}
+
+/// State of the node that is sent with every response.
+#[derive(Debug, Clone, Default)]
+pub struct NodeStatus {
+    pub features: u32,
+    /// Less than twice the reserve is free on a disk.
+    pub disk_low: bool,
+    /// See [`crate::channel::restore_gap::Restores::content_epoch`].
+    pub content_epoch: u64,
+    /// Read when the response is sent, so that the response to an edit includes that edit.
+    pub last_change: LastChange,
+}
+
+impl PendingResponse {
+    /// Creates the response to request `id`. It is sent through `permit`. `in_flight` counts the responses that were not sent yet.
+    pub fn new(id: u64, permit: mpsc::OwnedPermit<StreamItem>, in_flight: IntGauge, node_status: NodeStatus) -> Self {
+        in_flight.inc();
+        Self { id, permit: Some(permit), in_flight, node_status }
+    }
+
+    pub fn respond(self, result: ReplyResult) {
+        self.send(None, Some(result));
+    }
+
+    /// Refuses the whole request.
+    pub fn refuse(self, refusal: &Refusal) {
+        self.send(Some(refusal.to_proto()), None);
+    }
+
+    /// Sends a result or a refusal.
+    pub fn finish(self, outcome: Result<ReplyResult, Refusal>) {
+        match outcome {
+            Ok(result) => self.respond(result),
+            Err(refusal) => self.refuse(&refusal),
+        }
+    }
+
+    fn build_reply(&self, error: Option<pb::Error>, result: Option<ReplyResult>) -> pb::Reply {
+        let NodeStatus { features, disk_low, content_epoch, ref last_change } = self.node_status;
+        pb::Reply {
+            id: self.id,
+            error,
+            result,
+            features: to_reply(features),
+            disk_short: disk_low,
+            content_epoch,
+            changed_ms: last_change.get(),
+        }
+    }
+
+    fn send(mut self, error: Option<pb::Error>, result: Option<ReplyResult>) {
+        let reply = self.build_reply(error, result);
+        if let Some(permit) = self.permit.take() {
+            // The error is ignored: the stream may have ended, and its reader with it.
+            drop(permit.send(Ok(reply)));
+        }
+    }
+}
+
+impl Drop for PendingResponse {
+    fn drop(&mut self) {
+        self.in_flight.dec();
+        if let Some(permit) = self.permit.take() {
+            let error = Some(Refusal::unknown_outcome("request was dropped").to_proto());
+            drop(permit.send(Ok(self.build_reply(error, None))));
+        }
+    }
+}

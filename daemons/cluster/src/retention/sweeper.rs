@@ -1,0 +1,226 @@
+//! Periodically checks the channels of the groups that this node leads, and removes messages over a limit.
+
+use std::time::{Duration, Instant};
+
+use tokio_util::sync::CancellationToken;
+use wk_rpc::clock::{monotonic_ms, unix_ms};
+use wk_store::{Cf, DataDb};
+use wk_telemetry::IntGauge;
+use wk_types::Bucket;
+use wk_types::features::RETENTION;
+
+use super::plan::{self, Planner};
+use super::removal::{RemovalReason, Remover};
+use super::{RetentionSettings, safeguards, temp_channels};
+use crate::error::Refusal;
+use crate::node::Reconciler;
+
+/// A suspicious system clock is trusted after this time.
+const TRUST_CLOCK_AFTER: Duration = Duration::from_secs(86_400);
+/// If the system clock jumps ahead by more than this, its plausibility is checked again. A suspended machine also causes such a jump. Unit: ms.
+const CLOCK_JUMP_MIN_MS: i64 = 60_000;
+
+/// Periodic sweep through all channels.
+#[derive(Debug)]
+pub struct Sweeper {
+    remover: Remover,
+    settings: RetentionSettings,
+    /// Knows the clocks of the other nodes. `None`: this node is alone.
+    reconciler: Option<Reconciler>,
+    /// 1 while nothing is removed because the clock may be wrong.
+    suspect_gauge: IntGauge,
+    /// Time of the last known jump of the clock. Initially the start of this process.
+    clock_set_at: Instant,
+    /// Difference between the system clock and the monotonic one at the last check. Unit: ms.
+    clock_offset_ms: i64,
+    clock_trust: ClockTrust,
+    /// Whether the channels that were trimmed before the start have been found again.
+    backlog_loaded: bool,
+    /// See [`Planner::forced_age_s`].
+    forced_age_s: Option<u64>,
+}
+
+/// Trust in the system clock. A trusted clock stays trusted until it jumps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ClockTrust {
+    Unknown,
+    Suspect,
+    Trusted,
+}
+
+impl Sweeper {
+    pub fn new(remover: Remover, settings: RetentionSettings, reconciler: Option<Reconciler>, suspect_gauge: IntGauge) -> Self {
+        let (clock_set_at, clock_trust) = (Instant::now(), ClockTrust::Unknown);
+        Self {
+            remover,
+            settings,
+            reconciler,
+            suspect_gauge,
+            clock_set_at,
+            clock_offset_ms: clock_offset_ms(),
+            clock_trust,
+            backlog_loaded: false,
+            forced_age_s: None,
+        }
+    }
+
+    /// Runs until `stop`.
+    pub async fn run(mut self, stop: CancellationToken) {
+        let (interval, short_interval) = (self.settings.sweep_interval(), self.settings.sweep_interval() / 10);
+        let mut delay = short_interval;
+        loop {
+            // Cancel-safe: both only wait.
+            tokio::select! {
+                () = tokio::time::sleep(delay) => {}
+                () = stop.cancelled() => return,
+            }
+            delay = match self.sweep(&stop).await {
+                Ok(()) if self.forced_age_s.is_none() => interval,
+                Ok(()) => short_interval,
+                Err(err) => {
+                    tracing::warn!(%err, "messages over a limit are removed later");
+                    short_interval
+                }
+            };
+        }
+    }
+
+    async fn sweep(&mut self, stop: &CancellationToken) -> Result<(), Refusal> {
+        if self.remover.shards.features() < RETENTION {
+            return Ok(());
+        }
+        if !self.backlog_loaded {
+            self.load_backlog(stop).await?;
+        }
+        if self.check_clock_skew() {
+            return Ok(());
+        }
+        self.enforce_total_size().await?;
+        let mut removed = 0;
+        for group in self.remover.shards.channel_groups().to_vec() {
+            if group.group().is_none_or(|group| !group.is_leader()) {
+                continue;
+            }
+            let (now_s, min_age_s) = (self.now_s(), i64::try_from(self.settings.min_age.as_secs()).unwrap_or(i64::MAX));
+            let placement = group.placement();
+            let cutoff_s = self.read(move |db| Ok(safeguards::removal_cutoff_s(db, placement.group, now_s, min_age_s)?)).await?;
+            let planner = Planner { settings: self.settings.clone(), forced_age_s: self.forced_age_s, now_s, cutoff_s };
+            for bucket in Bucket::all().filter(|bucket| bucket.index() % placement.shard_count == placement.shard) {
+                let (planner, unused_since_s) =
+                    (planner.clone(), cutoff_s.min(now_s.saturating_sub_unsigned(self.settings.temp_channel_ttl.as_secs())));
+                let (trims, unused) = self
+                    .read(move |db| {
+                        Ok((planner.plan_bucket(db, bucket)?, temp_channels::find_unused(db, bucket, &planner.settings, unused_since_s)?))
+                    })
+                    .await?;
+                if trims.is_empty() && unused.is_empty() {
+                    continue;
+                }
+                if stop.is_cancelled() || !self.is_clock_trusted(now_s).await? {
+                    return Ok(());
+                }
+                removed += self.remover.trim(&group, &trims, RemovalReason::Limit).await?;
+                for channel in unused {
+                    removed += self.remover.expire_temp_channel(&group, channel, unused_since_s).await?;
+                }
+            }
+        }
+        if removed > 0 {
+            tracing::info!(messages = removed, "messages over a limit were removed");
+        }
+        Ok(())
+    }
+
+    async fn read<T: Send + 'static>(&self, read: impl FnOnce(&DataDb) -> Result<T, Refusal> + Send + 'static) -> Result<T, Refusal> {
+        let db = self.remover.shards.db().clone();
+        self.remover.readers.read(move || read(&db)).await
+    }
+
+    /// Finds the disk space that the previous process still had to free.
+    async fn load_backlog(&mut self, stop: &CancellationToken) -> Result<(), Refusal> {
+        for bucket in Bucket::all() {
+            for trimmed in self.read(move |db| Ok(plan::trimmed_channels(db, bucket)?)).await? {
+                self.remover.shards.db().record_trim(trimmed.bucket, trimmed.channel, trimmed.first_seq);
+                if trimmed.bytes > 0 {
+                    self.remover.shards.reclaimer().add_garbage(trimmed.bucket, trimmed.bytes);
+                }
+            }
+            if stop.is_cancelled() {
+                return Ok(());
+            }
+        }
+        self.backlog_loaded = true;
+        Ok(())
+    }
+
+    /// While the total size of the messages is over its limit, each sweep reduces the age limit by a tenth, so that the oldest messages are removed
+    /// first.
+    async fn enforce_total_size(&mut self) -> Result<(), Refusal> {
+        let (garbage_bytes, limit_bytes) = (self.remover.shards.reclaimer().garbage_bytes(), self.settings.total_bytes_max);
+        let settings = self.settings.clone();
+        let is_over_limit = move |db: &DataDb| {
+            let used_bytes =
+                [Cf::Msg, Cf::Idx].iter().map(|cf| db.range_bytes(*cf, &[], &[u8::MAX; 3])).sum::<u64>().saturating_sub(garbage_bytes);
+            Ok(used_bytes > limit_bytes && used_bytes.saturating_sub(plan::exempt_bytes(db, &settings)?) > limit_bytes)
+        };
+        if limit_bytes == 0 || !self.read(is_over_limit).await? {
+            self.forced_age_s = None;
+            return Ok(());
+        }
+        let age_s = match self.forced_age_s {
+            Some(age_s) => age_s,
+            None => {
+                let oldest = self.read(|db| Ok(plan::oldest_message_time(db)?)).await?;
+                let now_s = self.now_s();
+                u64::try_from(now_s - oldest.unwrap_or(now_s)).unwrap_or(0)
+            }
+        };
+        self.forced_age_s = Some((age_s - age_s.div_ceil(10)).max(1));
+        Ok(())
+    }
+
+    /// Current time, with a check for jumps of the clock. Unit: s since 1970.
+    fn now_s(&mut self) -> i64 {
+        let previous_ms = std::mem::replace(&mut self.clock_offset_ms, clock_offset_ms());
+        if self.clock_offset_ms - previous_ms > CLOCK_JUMP_MIN_MS {
+            (self.clock_set_at, self.clock_trust) = (Instant::now(), ClockTrust::Unknown);
+        }
+        unix_ms() / 1000
+    }
+
+    /// Whether retention has to wait, because the clock of another node differs from ours. Updates the gauge.
+    fn check_clock_skew(&self) -> bool {
+        let is_skewed = self.reconciler.as_ref().is_some_and(|reconciler| reconciler.clock_offsets().has_large_skew());
+        if is_skewed && self.suspect_gauge.get() == 0 {
+            tracing::warn!("the clocks of the nodes differ: retention is paused until they agree. Run `wkctl nodes` to compare them");
+        }
+        self.suspect_gauge.set(i64::from(is_skewed || self.clock_trust == ClockTrust::Suspect));
+        is_skewed
+    }
+
+    /// Whether messages may be removed that were found to be too old at `now_s`.
+    async fn is_clock_trusted(&mut self, now_s: i64) -> Result<bool, Refusal> {
+        // A wrong clock may have been corrected since.
+        if self.check_clock_skew() || unix_ms() + CLOCK_JUMP_MIN_MS < now_s * 1000 {
+            return Ok(false);
+        }
+        if self.clock_trust == ClockTrust::Trusted {
+            return Ok(true);
+        }
+        let is_trusted =
+            self.clock_set_at.elapsed() >= TRUST_CLOCK_AFTER || self.read(move |db| Ok(safeguards::is_clock_plausible(db, now_s)?)).await?;
+        if !is_trusted && self.clock_trust == ClockTrust::Unknown {
+            tracing::warn!(
+                "there are no messages from the last days: is the clock of this machine right? Retention is paused for a day, or until \
+                 such messages exist"
+            );
+        }
+        self.clock_trust = if is_trusted { ClockTrust::Trusted } else { ClockTrust::Suspect };
+        self.suspect_gauge.set(i64::from(!is_trusted));
+        Ok(is_trusted)
+    }
+}
+
+fn clock_offset_ms() -> i64 {
+    unix_ms().saturating_sub_unsigned(monotonic_ms())
+}

@@ -1,0 +1,80 @@
+//! Removes unused temporary channels. Sending a command to a list of users creates a temporary channel for that list. Without removal these channels
+//! would accumulate.
+
+use std::collections::BTreeSet;
+
+use wk_proto::cluster::v1 as pb;
+use wk_store::{Cf, DataDb, Direction, StoreError, keys as store_keys};
+use wk_types::channel::{CMD_SUFFIX, base_id};
+use wk_types::{Bucket, ChannelType};
+
+use super::RetentionSettings;
+use super::plan::load_overrides;
+use crate::browse::{MessageLog, decode_channel, decode_message};
+use crate::shard::keys;
+
+/// Maximum number of index rows by message id that are removed with a channel. Any further index rows are left in the database.
+const INDEX_ROWS_MAX: usize = 10_000;
+
+/// A temporary channel that was not used for a long time.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct UnusedChannel {
+    /// The channel, without the suffix of command channels.
+    pub(super) channel: pb::ChannelRef,
+    /// Logs of the channel: id, last sequence number, and the messages that have an index row by message id.
+    pub(super) logs: Vec<(String, u64, Vec<i64>)>,
+}
+
+/// Temporary channels of a bucket that have had no message since `since_s`. Channels whose own limits keep everything are skipped.
+pub(super) fn find_unused(
+    db: &DataDb,
+    bucket: Bucket,
+    settings: &RetentionSettings,
+    since_s: i64,
+) -> Result<Vec<UnusedChannel>, StoreError> {
+    let overrides = load_overrides(db, bucket)?;
+    let is_exempt = |id: &String| {
+        overrides.get(&(ChannelType::TEMP.0, id.clone())).is_some_and(|overrides| settings.is_exempt(ChannelType::TEMP.0, Some(*overrides)))
+    };
+    let (mut ids, malformed) = (BTreeSet::new(), || StoreError::Malformed { what: "key of a temporary channel" });
+    // Keys of logs contain type and id. Keys of subscriber counts contain type, length of the id, and id.
+    let logs = (Cf::Chan, store_keys::chan(bucket, ChannelType::TEMP.0, &[]), 0);
+    let lists = (Cf::Meta, [keys::subscriber_counts_prefix(bucket), vec![ChannelType::TEMP.0]].concat(), 2);
+    for (cf, prefix, skip) in [logs, lists] {
+        let mut outcome = Ok(());
+        db.scan(cf, &prefix, &store_keys::prefix_end(&prefix), Direction::Forward, |key, _| {
+            match key.get(prefix.len() + skip..).and_then(|id| std::str::from_utf8(id).ok()) {
+                Some(id) => drop(ids.insert(base_id(id).to_owned())),
+                None => outcome = Err(malformed()),
+            }
+            outcome.is_ok()
+        })?;
+        outcome?;
+    }
+    let candidates = ids.into_iter().filter(|id| !is_exempt(id)).map(|id| check_channel(db, bucket, id, since_s));
+    candidates.filter_map(Result::transpose).collect()
+}
+
+fn check_channel(db: &DataDb, bucket: Bucket, id: String, since_s: i64) -> Result<Option<UnusedChannel>, StoreError> {
+    let mut logs = Vec::new();
+    for log_id in [id.clone(), format!("{id}{CMD_SUFFIX}")] {
+        let key = store_keys::chan(bucket, ChannelType::TEMP.0, log_id.as_bytes());
+        let Some(value) = db.get(Cf::Chan, &key)? else { continue };
+        let (bucket, row, _) = decode_channel(&key, &value)?;
+        if row.claimed || row.last_time_ms.div_euclid(1000) >= since_s {
+            return Ok(None);
+        }
+        let (mut message_ids, mut outcome) = (Vec::new(), Ok(()));
+        MessageLog { db, bucket, row }.scan(u64::MAX, Direction::Backward, |_, row| {
+            match decode_message(row) {
+                Ok((_, message)) if message.client_msg_no.is_empty() => message_ids.push(message.message_id),
+                Ok(_) => {}
+                Err(error) => outcome = Err(error),
+            }
+            outcome.is_ok() && message_ids.len() < INDEX_ROWS_MAX
+        })?;
+        outcome?;
+        logs.push((log_id, row.last_seq, message_ids));
+    }
+    Ok(Some(UnusedChannel { channel: pb::ChannelRef { id, r#type: ChannelType::TEMP.0.into() }, logs }))
+}

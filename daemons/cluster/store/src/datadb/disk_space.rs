@@ -1,0 +1,92 @@
+//! Disk space for snapshots of groups. If a snapshot filled the disk, no message could be stored any more, and the process would end.
+
+use std::fs;
+use std::path::Path;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use wk_config::DiskSpace;
+
+use super::DataDb;
+use crate::error::StoreError;
+use crate::limits::SNAPSHOT_RETRY_DELAY;
+
+/// Limits for snapshots, and the last refusal.
+#[derive(Debug)]
+pub(super) struct DiskGuard {
+    /// Disk space that must stay free. Unit: bytes.
+    reserve_bytes: u64,
+    /// When a snapshot last did not fit, and the reason.
+    last_refusal: Mutex<Option<(Instant, String)>>,
+}
+
+impl DiskGuard {
+    pub(super) fn new(reserve_bytes: u64) -> Self {
+        Self { reserve_bytes, last_refusal: Mutex::default() }
+    }
+
+    fn active_refusal(&self, now: Instant) -> Option<String> {
+        let last_refusal = self.last_refusal.lock();
+        last_refusal.as_ref().filter(|(at, _)| now.duration_since(*at) < SNAPSHOT_RETRY_DELAY).map(|(_, reason)| reason.clone())
+    }
+}
+
+impl DataDb {
+    /// Reason why snapshots of groups are refused at the moment, for the operator. `None`: they are accepted.
+    pub fn snapshot_refusal(&self) -> Option<String> {
+        self.inner.disk_guard.active_refusal(Instant::now())
+    }
+
+    /// Checks that the disk has space for `bytes` more bytes of a snapshot. If not, further snapshots are refused for a while.
+    pub(super) fn ensure_space_for(&self, bytes: u64) -> Result<(), StoreError> {
+        let guard = &self.inner.disk_guard;
+        let needed = guard.reserve_bytes.saturating_add(bytes);
+        // If the free space is unknown, the snapshot goes on until a write fails.
+        let Some(disk_space) = DiskSpace::for_folder(self.path()).ok().filter(|disk_space| disk_space.free_bytes < needed) else {
+            return Ok(());
+        };
+        let mb = |bytes: u64| bytes >> 20;
+        let reason = format!(
+            "the disk of {} has no room for its copies: after {} MB were received, {} MB were free, but {} MB must be free, including \
+             storage.diskReserve. Delete or move files, or enlarge the disk. The copy is retried every {} minutes",
+            disk_space.folder.display(),
+            mb(self.inner.staged_bytes.load(Ordering::Relaxed)),
+            mb(disk_space.free_bytes),
+            mb(needed),
+            SNAPSHOT_RETRY_DELAY.as_secs() / 60
+        );
+        *guard.last_refusal.lock() = Some((Instant::now(), reason.clone()));
+        Err(StoreError::DiskFull { reason })
+    }
+}
+
+/// Whether hard links to the database files in `db_folder` can be created in `folder`.
+pub fn can_hard_link(db_folder: &Path, folder: &Path) -> bool {
+    let link = folder.join("CURRENT");
+    fs::hard_link(db_folder.join("CURRENT"), &link).and_then(|()| fs::remove_file(link)).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusal_expires_after_retry_delay() {
+        let (guard, started) = (DiskGuard::new(0), Instant::now());
+        assert_eq!(guard.active_refusal(started), None);
+        *guard.last_refusal.lock() = Some((started, "full".into()));
+        assert_eq!(guard.active_refusal(started + SNAPSHOT_RETRY_DELAY / 2).as_deref(), Some("full"));
+        assert_eq!(guard.active_refusal(started + SNAPSHOT_RETRY_DELAY), None);
+    }
+
+    #[test]
+    fn can_hard_link_probes_with_the_current_file() {
+        let root = tempfile::tempdir().unwrap();
+        let [db_folder, folder] = ["data", "backup"].map(|name| root.path().join(name));
+        [&db_folder, &folder].into_iter().for_each(|folder| fs::create_dir(folder).unwrap());
+        assert!(!can_hard_link(&db_folder, &folder));
+        fs::write(db_folder.join("CURRENT"), "").unwrap();
+        assert!(can_hard_link(&db_folder, &folder) && can_hard_link(&db_folder, &folder), "nothing is left of the first try");
+    }
+}

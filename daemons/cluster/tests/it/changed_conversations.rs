@@ -1,0 +1,309 @@
+//! Tests `NewsRequest`, which uses a cache of the last sequences of channels. It must find the same conversations as listing all of them
+//! and reading the head of each channel.
+
+use bytes::{BufMut, BytesMut};
+use proptest::prelude::*;
+use wk_cluster::channel::channel_heads::read_recent;
+use wk_cluster::channel::command::{
+    Delete, Edit, RemoveChannel, SENDERS_VERSION, Trim, begin_append, encode_delete, encode_edit, encode_remove_channel, encode_trims,
+};
+use wk_cluster::channel::last_seq_cache::LastSeqCache;
+use wk_cluster::limits::INLINE_ROWS_MAX;
+use wk_cluster::shard::command::Command;
+use wk_cluster::shard::conversation_sync::changed_conversations;
+use wk_cluster::shard::read::conversations;
+use wk_link::record::{ChannelBatch, Message, encode_row, encode_with_original_hash};
+use wk_proto::cluster::v1 as pb;
+use wk_proto::cluster::v1::command::Change as C;
+use wk_proto::cluster::v1::reply::Result as ReplyResult;
+use wk_proto::cluster::v1::request::Op;
+use wk_store::keys::hash_payload;
+use wk_store::{DataDb, Options};
+use wk_types::channel::{CMD_SUFFIX, person_channel_id};
+use wk_types::sync_filter::{SyncFilter, user_facing_id};
+use wk_types::{ChannelKey, ChannelType, SYSTEM_UID};
+
+use crate::client::{Client, TestMessage, append_request, group_channel};
+use crate::node::{self, node_config};
+use crate::read_counts::Machines;
+
+/// Number of users. It is more than the number of senders that the row of a channel can hold.
+const USERS: usize = 6;
+const CHANNELS: usize = 6;
+const NOW_MS: i64 = 1_789_300_800_000;
+
+/// Groups, pairs, and the chat with the system account.
+fn channel(channel_index: usize) -> ChannelKey {
+    let pair = |other: &str| ChannelKey::new(person_channel_id("u0", other), ChannelType::PERSON);
+    match channel_index {
+        0..3 => ChannelKey::new(format!("g{channel_index}"), ChannelType::GROUP),
+        3 => pair("u1"),
+        4 => pair("u2"),
+        _ => pair(SYSTEM_UID),
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Step {
+    Write,
+    Command,
+    Join,
+    Leave,
+    /// Put on the deny list: the chat is removed, but commands are still delivered.
+    Deny,
+    Read(u32),
+    /// Delete the conversation.
+    Hide,
+    Acknowledge(u32),
+    Edit(u32),
+    Delete(u32),
+    Trim(u32),
+    /// Remove the whole channel, which then begins anew.
+    RemoveChannel,
+    EndStream,
+}
+
+fn step() -> impl Strategy<Value = (usize, usize, Step)> {
+    let step = prop_oneof![
+        8 => Just(Step::Write),
+        3 => Just(Step::Command),
+        6 => Just(Step::Join),
+        1 => Just(Step::Leave),
+        1 => Just(Step::Deny),
+        3 => (0..12_u32).prop_map(Step::Read),
+        1 => Just(Step::Hide),
+        2 => (0..4_u32).prop_map(Step::Acknowledge),
+        1 => (1..12_u32).prop_map(Step::Edit),
+        2 => (1..12_u32).prop_map(Step::Delete),
+        1 => (1..12_u32).prop_map(Step::Trim),
+        1 => Just(Step::RemoveChannel),
+        1 => Just(Step::EndStream),
+    ];
+    (0..USERS, 0..CHANNELS, step)
+}
+
+struct Fixture {
+    machines: Machines,
+    /// Messages of each channel.
+    logs: [Vec<TestMessage>; CHANNELS],
+    next_id: i64,
+}
+
+impl Fixture {
+    fn open(db: DataDb) -> Self {
+        Self { machines: Machines::open(db), logs: Default::default(), next_id: 1 }
+    }
+
+    fn append(&mut self, id: &str, kind: ChannelType, text: &TestMessage) {
+        let mut command = begin_append(SENDERS_VERSION, NOW_MS + self.next_id, 0);
+        let mut frame = BytesMut::new();
+        ChannelBatch::encode(&mut frame, id, kind, [&text.encode()[..]].into_iter());
+        command.put_slice(&frame);
+        self.machines.apply(true, command.freeze());
+    }
+
+    fn change(&mut self, uid: &str, channel: &ChannelKey, change: pb::ConversationChange) {
+        let channel = Some(pb::ChannelRef { id: channel.id.to_string(), r#type: channel.kind.0.into() });
+        let change = C::Conversation(pb::ConversationChange { uid: uid.into(), channel, ..change });
+        self.propose(uid, change);
+    }
+
+    fn propose(&mut self, routing_id: &str, change: C) {
+        let commands = vec![pb::Command { routing_id: routing_id.into(), change: Some(change) }];
+        self.machines.apply(false, Command { now_ms: NOW_MS, request: pb::ProposeRequest { commands } }.encode());
+    }
+
+    fn apply_step(&mut self, user: usize, channel_index: usize, step: Step) {
+        let (uid, ChannelKey { id, kind }) = (format!("u{user}"), channel(channel_index));
+        let last = u32::try_from(self.logs[channel_index].len()).expect("a short log");
+        let (both, chat) = (pb::Kinds::Both.into(), pb::Kinds::Chat.into());
+        let position = pb::ConversationChange { kinds: chat, how: pb::How::IfPresent.into(), ..Default::default() };
+        let change = match step {
+            Step::Write | Step::Command => {
+                let text = TestMessage::new(self.next_id, &uid, "", b"x");
+                self.next_id += 1;
+                if matches!(step, Step::Command) {
+                    return self.append(&format!("{id}{CMD_SUFFIX}"), kind, &text);
+                }
+                self.append(&id, kind, &text);
+                return self.logs[channel_index].push(text);
+            }
+            Step::Edit(seq) => {
+                let Some(text) = self.logs[channel_index].get(seq as usize - 1) else { return };
+                let message =
+                    encode_with_original_hash(&Message { payload: b"longer", ..text.as_record() }, Some(hash_payload(&text.payload)));
+                let row = &encode_row(NOW_MS / 1000, &message);
+                let edit = Edit {
+                    now_ms: NOW_MS,
+                    channel_type: kind.0,
+                    channel_id: &id,
+                    seq: seq.into(),
+                    expected_version: 0,
+                    request_hash: 7,
+                    row,
+                    change: pb::MessageChange::Unspecified,
+                };
+                return self.machines.apply(true, encode_edit(&edit));
+            }
+            Step::Delete(seq) if seq <= last => {
+                let delete = Delete { channel_type: kind.0, channel_id: &id, messages: vec![(seq.into(), seq.into())] };
+                return self.machines.apply(true, encode_delete(&delete));
+            }
+            Step::Delete(_) => return,
+            Step::Trim(first_seq) => {
+                return self.machines.apply(
+                    true,
+                    encode_trims(&[Trim { channel_type: kind.0, channel_id: &id, first_seq: first_seq.into(), first_time_s: 0 }]),
+                );
+            }
+            Step::RemoveChannel => {
+                let message_ids = self.logs[channel_index].drain(..).map(|text| text.as_record().message_id).collect();
+                return self.machines.apply(
+                    true,
+                    encode_remove_channel(&RemoveChannel { channel_type: kind.0, channel_id: &id, last_seq: last.into(), message_ids }),
+                );
+            }
+            Step::EndStream => {
+                let stream_ref =
+                    pb::EventsOf { channel: Some(pb::ChannelRef { id: id.to_string(), r#type: kind.0.into() }), client_msg_no: "s".into() };
+                let key =
+                    pb::EventKey { key: "main".into(), status: pb::EventStatus::Closed.into(), text: "all".into(), ..Default::default() };
+                let events = pb::Events { revision: 1, writer: 9, last_seq: 1, keys: vec![key], absorbed: Vec::new(), omitted: false };
+                return self.propose(&id, C::Events(pb::EventsChange { of: Some(stream_ref), events: Some(events), pieces: Vec::new() }));
+            }
+            Step::Join => pb::ConversationChange { kinds: both, how: pb::How::Join.into(), read: Some(last / 2), ..position },
+            Step::Leave => pb::ConversationChange { kinds: 0, how: pb::How::Leave.into(), ..position },
+            Step::Deny => pb::ConversationChange { how: pb::How::Leave.into(), ..position },
+            Step::Read(seq) => pb::ConversationChange { read: Some(seq.min(last)), ..position },
+            Step::Hide => pb::ConversationChange { deleted: Some(last), ..position },
+            Step::Acknowledge(seq) => pb::ConversationChange { kinds: pb::Kinds::Commands.into(), commands: Some(seq), ..position },
+        };
+        self.change(&uid, &ChannelKey { id, kind }, change);
+    }
+}
+
+/// Computes the expected response to `request` from all conversations and the heads of their channels.
+fn naive_changes(db: &DataDb, request: &pb::NewsRequest) -> Vec<pb::News> {
+    let uid = request.uid.as_str();
+    let rows = conversations(db, &pb::ConversationsRequest { uid: uid.into(), after: None, limit: 100 })
+        .expect("conversations are read")
+        .conversations;
+    let (filter, is_chat) = (SyncFilter::new(&request.known, request.unread, &request.excluded), request.kinds() == pb::Kinds::Chat);
+    let head_query = |row: pb::Conversation| {
+        let channel = row.channel.clone().expect("each row has a channel");
+        let kind = ChannelType(u8::try_from(channel.r#type).expect("a type has one byte"));
+        let client_channel_id = user_facing_id(uid, &channel.id, kind);
+        if row.kinds & request.kinds == 0 || is_chat && client_channel_id == SYSTEM_UID {
+            return None;
+        }
+        let head = if is_chat {
+            let floor = filter.lower_bound(client_channel_id, kind, row.read)?.max(row.deleted);
+            pb::HeadOf { channel: Some(channel), uid: uid.into(), floor, counted: Some(row.read.max(row.deleted)), newest: 0 }
+        } else {
+            let log = pb::ChannelRef { id: format!("{}{CMD_SUFFIX}", channel.id), ..channel };
+            pb::HeadOf { channel: Some(log), floor: row.commands, ..Default::default() }
+        };
+        Some((row, head))
+    };
+    let (rows, channels): (Vec<_>, Vec<_>) = rows.into_iter().filter_map(head_query).unzip();
+    if rows.is_empty() {
+        return Vec::new();
+    }
+    let floors: Vec<u32> = channels.iter().map(|head| head.floor).collect();
+    let recents = read_recent(db, &pb::RecentRequest { channels, limit: request.limit }).expect("heads are read").channels;
+    let found = rows.into_iter().zip(floors).zip(recents).filter_map(|((row, floor), recent)| {
+        let has_changes = if is_chat { recent.count > 0 } else { recent.head.expect("each channel has a head").last > floor };
+        has_changes.then(|| pb::News { conversation: Some(row), recent: Some(recent).filter(|_| is_chat) })
+    });
+    found.collect()
+}
+
+fn chats_request(uid: &str, limit: u32) -> pb::NewsRequest {
+    pb::NewsRequest { uid: uid.into(), kinds: pb::Kinds::Chat.into(), conversations_max: 100, limit, ..Default::default() }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
+
+    #[test]
+    fn batched_query_matches_naive_lookups(steps in prop::collection::vec(step(), 1..100)) {
+        let folder = tempfile::tempdir().unwrap();
+        let (mut fixture, last_seq_cache) = (Fixture::open(DataDb::open(folder.path(), &Options::default()).unwrap()), LastSeqCache::default());
+        for (step_index, (user, channel, step)) in steps.into_iter().enumerate() {
+            fixture.apply_step(user, channel, step);
+            if step_index % 4 > 0 {
+                continue;
+            }
+            for uid in (0..USERS).map(|user| format!("u{user}")) {
+                let known = "g0:2:3|g1:2:0|u1:1:2|u0:1:1".to_owned();
+                for request in [
+                    chats_request(&uid, 20),
+                    pb::NewsRequest { unread: true, ..chats_request(&uid, 1) },
+                    pb::NewsRequest { known: known.clone(), ..chats_request(&uid, 2) },
+                    pb::NewsRequest { known, unread: true, excluded: vec![1, 2], ..chats_request(&uid, 9) },
+                    pb::NewsRequest { kinds: pb::Kinds::Commands.into(), ..chats_request(&uid, 0) },
+                ] {
+                    let found = changed_conversations(&fixture.machines.db, &last_seq_cache, &request, u32::MAX).unwrap().news;
+                    prop_assert_eq!(found, naive_changes(&fixture.machines.db, &request), "after step {}, {:?}: {:?}", step_index, step, request);
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn oversized_response_is_truncated_or_refused() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut fixture, last_seq_cache) = (Fixture::open(DataDb::open(folder.path(), &Options::default()).unwrap()), LastSeqCache::default());
+    for channel_index in 0..3 {
+        fixture.apply_step(0, channel_index, Step::Join);
+        for id in 1..=3 {
+            let ChannelKey { id: channel, kind } = channel(channel_index);
+            fixture.append(&channel, kind, &TestMessage::new(i64::try_from(channel_index).unwrap() * 3 + id, "u1", "", &vec![7; 900_000]));
+        }
+    }
+    let found = changed_conversations(&fixture.machines.db, &last_seq_cache, &chats_request("u0", 3), u32::MAX).unwrap().news;
+    let counts: Vec<_> = found.iter().map(|news| news.recent.as_ref().map(|recent| recent.count)).collect();
+    assert_eq!(counts, [Some(3), Some(3), None], "six messages fill the answer");
+    let outcome = |request| {
+        changed_conversations(&fixture.machines.db, &last_seq_cache, &request, u32::MAX)
+            .map(|reply| reply.news.len())
+            .map_err(|outcome| outcome.code)
+    };
+    let row = pb::RowKey { table: pb::Table::System.into(), id: "u0".into(), sub: 1 };
+    let unless = pb::NewsRequest { unless: Some(row.clone()), ..chats_request("u0", 1) };
+    assert_eq!(outcome(pb::NewsRequest { conversations_max: 3, ..chats_request("u0", 1) }), Ok(3));
+    let limited = pb::NewsRequest { conversations_max: 2, ..chats_request("u0", 1) };
+    assert_eq!(outcome(limited.clone()), Err(pb::Code::TooLarge));
+    assert_eq!(outcome(pb::NewsRequest { known: "g0:2:3|g1:2:3|g2:2:3".into(), ..limited }), Ok(0), "the limit applies only with news");
+    assert_eq!(outcome(unless.clone()), Ok(3));
+    fixture.propose("u0", C::Put(pb::PutRow { key: Some(row), value: vec![1] }));
+    let refused = changed_conversations(&fixture.machines.db, &last_seq_cache, &unless, u32::MAX).map_err(|outcome| outcome.code);
+    assert_eq!(refused, Err(pb::Code::Rejected));
+}
+
+#[tokio::test]
+async fn serves_users_with_few_and_many_conversations() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = node::Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let mut client = Client::connect(&node.socket).await;
+    // "ann" has more conversations than one request may read on the thread where it arrives.
+    let conversation_count = INLINE_ROWS_MAX + 1;
+    let join = |uid: &str, channel_index: u32| {
+        let (uid, channel) = (uid.to_owned(), Some(group_channel(&format!("g{channel_index}"))));
+        let (kinds, how) = (pb::Kinds::Both.into(), pb::How::Join.into());
+        let change = C::Conversation(pb::ConversationChange { uid: uid.clone(), channel, kinds, how, ..Default::default() });
+        pb::Command { routing_id: uid, change: Some(change) }
+    };
+    let commands = (0..conversation_count).map(|channel_index| join("ann", channel_index)).chain([join("bob", 7)]).collect();
+    client.call(Op::Propose(pb::ProposeRequest { commands })).await.unwrap();
+    client.append(append_request(&[("g7", vec![TestMessage::new(1, "eve", "", b"x")])])).await.unwrap();
+    for uid in ["ann", "bob"] {
+        let Ok(ReplyResult::News(reply)) = client.call(Op::News(chats_request(uid, 20))).await else { unreachable!("no news") };
+        let found: Vec<_> = reply.news.into_iter().map(|news| (news.conversation.unwrap().channel, news.recent.unwrap().count)).collect();
+        assert_eq!(found, [(Some(group_channel("g7")), 1)], "{uid}");
+    }
+    let page = pb::ReadRequest { channel: Some(group_channel("g7")), first: 1, last: 0, limit: 15, newest: true };
+    assert_eq!(client.read(page).await.count, 1);
+    node.close().await;
+}

@@ -1,0 +1,464 @@
+//! Tests clusters of several nodes, in which one node serves and the others keep replicas.
+#![expect(clippy::unwrap_used, reason = "helpers of tests: a failure here is a failure of the test")]
+
+use std::net::{Ipv4Addr, TcpListener};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use tempfile::TempDir;
+use tokio::sync::{Notify, watch};
+use tokio::task::spawn_blocking;
+use wk_cluster::config::{Config, PeerConfig};
+use wk_cluster::engine::{Engine, Stage};
+use wk_cluster::metrics::Metrics;
+use wk_cluster::peer::{LinkSettings, Links};
+use wk_cluster::retention::RetentionSettings as Retention;
+use wk_config::{HostPort, ListenAddr, PeerNode, Secret};
+use wk_proto::cluster::v1 as pb;
+use wk_proto::cluster::v1::nodes_client::NodesClient;
+use wk_proto::node::v1::{self as node, Instance};
+use wk_proto::peer::v1::JoinRequest;
+use wk_raft::RaftOptions;
+use wk_rpc::clock::unix_ms;
+use wk_rpc::{Table, TableWatch};
+use wk_store::{Cf, DataDb, Direction, Options};
+use wk_types::message_ids::first_id;
+use wk_types::{NodeId, features};
+
+use crate::client::{Client, TestMessage, append_request};
+use crate::node::Node;
+use crate::retention::{clear_op, remove_messages};
+use crate::startup::Daemon;
+use crate::upgrade;
+
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
+pub(crate) const GROUPS: u16 = 2;
+const TOKEN: &str = "sixteen letters.";
+
+/// Returns a free port that a node can also use after a restart. It is below the ephemeral range, so no outgoing connection takes it.
+pub(crate) fn free_port() -> u16 {
+    static NEXT: AtomicU16 = AtomicU16::new(0);
+    let first = 20_000 + u16::try_from(std::process::id() % 100).unwrap() * 100;
+    let is_free = |port: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
+    std::iter::repeat_with(|| first + NEXT.fetch_add(1, Ordering::Relaxed)).find(is_free).unwrap()
+}
+
+fn peer_node(id: u16, port: u16) -> PeerNode {
+    PeerNode { id, addr: HostPort { host: "127.0.0.1".into(), port } }
+}
+
+/// Configuration of the first node. The election timeouts are long, so that a short pause of the machine does not change the leaders.
+pub(crate) fn first_node_config(folder: &Path, port: u16) -> Config {
+    let config = crate::node::node_config(folder, GROUPS);
+    let (election_timeout_min, election_timeout_max) = (Duration::from_millis(1_500), Duration::from_secs(3));
+    let raft = RaftOptions { election_timeout_min, election_timeout_max, ..config.raft.clone() };
+    let peers = PeerConfig { listen: ListenAddr::local(port), token: Secret::new(TOKEN), ..PeerConfig::default() };
+    Config { raft, peers, ..config }
+}
+
+/// Configuration of a node that joins through the first one.
+pub(crate) fn joining_config(folder: &Path, id: u16, seed_port: u16) -> Config {
+    let config = first_node_config(folder, free_port());
+    Config { node: NodeId(id), peers: PeerConfig { seeds: vec![peer_node(1001, seed_port)], ..config.peers.clone() }, ..config }
+}
+
+pub(crate) async fn write_messages(node: &Node, first_id: i64) {
+    write_messages_to(&node.socket, first_id).await;
+}
+
+async fn write_messages_to(socket: &Path, first_id: i64) {
+    let mut client = Client::connect(socket).await;
+    for id in first_id..first_id + 40 {
+        let started = Instant::now();
+        // Retry, because on a busy machine another node may lead for a moment. A repeated message is recognised by its id.
+        while let Some(error) = client
+            .append(append_request(&[(&format!("h{}", id % 7), vec![TestMessage::new(id, "ann", "", b"text")])]))
+            .await
+            .unwrap()
+            .remove(0)
+            .error
+        {
+            assert!(error.code().is_retryable() && started.elapsed() < WAIT_TIMEOUT, "message {id}: {error:?}");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+}
+
+/// All rows except those that describe the node itself.
+pub(crate) fn replicated_rows(db: &DataDb) -> Vec<Vec<(Bytes, Bytes)>> {
+    let all = |cf| db.range(cf, [], [0xff; 64], Direction::Forward, usize::MAX).unwrap();
+    [Cf::Chan, Cf::Msg, Cf::Idx, Cf::Jrnl, Cf::Meta].map(all).to_vec()
+}
+
+pub(crate) async fn list_nodes(node: &Node) -> pb::NodesReply {
+    let mut client = NodesClient::new(wk_rpc::dial(&node.socket).await.unwrap());
+    client.list(pb::NodesRequest {}).await.unwrap().into_inner()
+}
+
+pub(crate) async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let started = Instant::now();
+    while !condition().await {
+        assert!(started.elapsed() < WAIT_TIMEOUT, "{what} did not happen");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+pub(crate) async fn wait_for_equal_replicas(nodes: &[&Node]) {
+    wait_until("equal copies", async || {
+        nodes.iter().all(|node| replicated_rows(node.engine().db()) == replicated_rows(nodes[0].engine().db()))
+    })
+    .await;
+}
+
+/// Waits until `first` leads every group, and each group has three voters.
+pub(crate) async fn wait_for_three_voters(first: &Node) {
+    wait_until("three votes in each group", async || {
+        let groups = first.engine().dispatch().shards.groups().list();
+        groups.len() == 1 + 2 * usize::from(GROUPS) && groups.iter().all(|group| group.is_leader() && group.status().voters.len() == 3)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn first_release_data_grows_to_three_nodes() {
+    let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    upgrade::copy_folder(&Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/folder/v2"), folders[0].path());
+    let unraised = Config { feature_raise_delay: Duration::from_secs(3600), ..first_node_config(folders[0].path(), free_port()) };
+    let single = Node::open_with(folders[0].path(), &Config { peers: PeerConfig::default(), ..unraised.clone() }).await.unwrap();
+    write_messages(&single, 1_001).await;
+    assert!(single.engine().reconciler().is_none(), "a node alone opens no port");
+    assert_eq!((single.features(), list_nodes(&single).await.nodes.len()), (features::INITIAL, 1));
+    single.close().await;
+
+    let first = Node::open_with(folders[0].path(), &unraised).await.unwrap();
+    assert_eq!(first.features(), features::INITIAL, "nothing has joined yet");
+    let first_port = unraised.peers.listen.port();
+    let second = Node::open_with(folders[1].path(), &joining_config(folders[1].path(), 1002, first_port)).await.unwrap();
+    assert_eq!([first.features(), second.features()], [features::MULTI_NODE; 2]);
+    write_messages(&first, 1_101).await;
+    let third_config = joining_config(folders[2].path(), 1003, first_port);
+    let third = Node::open_with(folders[2].path(), &third_config).await.unwrap();
+    write_messages(&first, 1_201).await;
+    wait_for_equal_replicas(&[&first, &second, &third]).await;
+    upgrade::check_messages(&mut Client::connect(&first.socket).await).await;
+    wait_for_three_voters(&first).await;
+    wait_until("a whole cluster, as a copy sees it", async || {
+        let listing = list_nodes(&second).await;
+        (listing.home, listing.nodes.len()) == (1001, 3) && listing.nodes.iter().all(|node| node.whole && node.waits_for.is_empty())
+    })
+    .await;
+
+    // Several workers report that the network to a node is too slow. Its clients must be given up only once.
+    let cluster = Instance { name: "cluster@0".into(), link_socket: first.socket.display().to_string(), ..Instance::default() };
+    let table = Table::from(node::Table { epoch: 1, instances: vec![cluster], ..node::Table::default() });
+    let table = TableWatch::from_channel(watch::channel(Arc::new(table)).1);
+    let session_losses = |node: &Node| node.engine().reconciler().unwrap().serving_lease().session_losses;
+    join_all([1003, 1003, 1001].map(|id| table.report_lag(NodeId(id), Duration::from_secs(10)))).await;
+    wait_until("node 1003 learning that its clients count as lost", async || session_losses(&third) == 1).await;
+    assert_eq!([&first, &second].map(session_losses), [0, 0]);
+
+    // The third node is down for a while, and comes back with another address.
+    third.close().await;
+    write_messages(&first, 1_301).await;
+    let listen = ListenAddr::local(free_port());
+    let third_config = Config { peers: PeerConfig { listen, ..third_config.peers.clone() }, ..third_config };
+    let third = Node::open_with(folders[2].path(), &third_config).await.unwrap();
+    wait_for_equal_replicas(&[&first, &second, &third]).await;
+
+    // The serving node restarts. On a slow machine, another node may have taken over by then.
+    first.close().await;
+    let first = Node::open_with(folders[0].path(), &unraised).await.unwrap();
+    write_messages(wait_for_serving_node(&[&first, &second, &third]).await, 1_401).await;
+    wait_for_equal_replicas(&[&first, &second, &third]).await;
+    for node in [third, second, first] {
+        node.close().await;
+    }
+}
+
+/// Waits until one of the nodes serves, and returns it.
+pub(crate) async fn wait_for_serving_node<'a>(nodes: &[&'a Node]) -> &'a Node {
+    let started = Instant::now();
+    loop {
+        for node in nodes {
+            if node.engine().failover().unwrap().confirm_serving().await.is_ok() {
+                return node;
+            }
+        }
+        assert!(started.elapsed() < WAIT_TIMEOUT, "no node serves");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Starts a node in a separate process, without blocking the nodes that run on this thread.
+async fn start_daemon(folder: &Path, yaml: &str) -> Daemon {
+    let (folder, yaml) = (folder.to_owned(), yaml.to_owned());
+    spawn_blocking(move || Daemon::start(&folder, &yaml)).await.unwrap()
+}
+
+#[tokio::test]
+async fn fails_over_when_serving_node_dies_or_is_drained() {
+    let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let first_port = free_port();
+    let yaml = format!(
+        "cluster:\n  nodeId: 1001\n  addr: tcp://127.0.0.1:{first_port}\n  token: {TOKEN}\n  slotGroupCount: {GROUPS}\nraft:\n  \
+         electionMin: 1500ms\n  electionMax: 3s\n"
+    );
+    let first = start_daemon(folders[0].path(), &yaml).await;
+    let second = Node::open_with(folders[1].path(), &joining_config(folders[1].path(), 1002, first_port)).await.unwrap();
+    let third = Node::open_with(folders[2].path(), &joining_config(folders[2].path(), 1003, first_port)).await.unwrap();
+    wait_until("three whole copies", async || {
+        let listing = list_nodes(&third).await;
+        let has_three_voters =
+            |node: &Node| node.engine().dispatch().shards.groups().list().iter().all(|group| group.status().voters.len() == 3);
+        listing.nodes.len() == 3 && listing.nodes.iter().all(|node| node.whole) && has_three_voters(&second) && has_three_voters(&third)
+    })
+    .await;
+    write_messages_to(&first.socket, 1).await;
+    // On a slow machine one of them may serve by now.
+    let follower = if list_nodes(&second).await.home == 1002 { &third } else { &second };
+    let refused = Client::connect(&follower.socket)
+        .await
+        .append(append_request(&[("g", vec![TestMessage::new(99, "ann", "", b"text")])]))
+        .await
+        .unwrap();
+    assert!(refused[0].error.is_some(), "a copy stores nothing");
+
+    // Store messages with ids from a clock that is a day ahead.
+    let future_id = first_id(unix_ms() + 86_400_000, NodeId(1001), 0);
+    write_messages_to(&first.socket, future_id).await;
+    let knows_newest_id = |node: &Node| !node.engine().dispatch().shards.newest_id().has_unscanned();
+    wait_until("copies that know the newest id", async || knows_newest_id(&second) && knows_newest_id(&third)).await;
+
+    first.kill();
+    // The first node dies again after each start. The others must take over, although they hear from each new process.
+    let died = Instant::now();
+    while list_nodes(&second).await.home == 1001 {
+        assert!(died.elapsed() < WAIT_TIMEOUT, "the others wait for a node that never serves");
+        let (process, started) = (Daemon::spawn(folders[0].path(), &yaml), Instant::now());
+        let silence = || second.engine().reconciler().unwrap().links().peer_status(NodeId(1001)).silence;
+        wait_until("a message from the restarted node", async || silence().is_some_and(|silence| silence < started.elapsed())).await;
+        process.kill();
+    }
+    let successor = wait_for_serving_node(&[&second, &third]).await;
+    assert!(Client::connect(&successor.socket).await.alloc_ids(1).await[0] > future_id, "ids go on above those of the old node");
+    write_messages(successor, 100).await;
+    let first = start_daemon(folders[0].path(), &yaml).await;
+    wait_until("the node that is back has all", async || {
+        let listing = list_nodes(successor).await;
+        let first = listing.nodes.iter().find(|node| node.id == 1001).unwrap();
+        listing.home != 1001 && first.silent_ms.is_some_and(|silence| silence < 1_000) && first.behind == 0
+    })
+    .await;
+    wait_for_equal_replicas(&[&second, &third]).await;
+
+    let mut service = NodesClient::new(wk_rpc::dial(&successor.socket).await.unwrap());
+    let serving_node = list_nodes(successor).await.home;
+    service.drain(pb::DrainRequest { node: serving_node, drained: true }).await.unwrap();
+    wait_until("a takeover from the drained node", async || list_nodes(successor).await.home != serving_node).await;
+    let refusal = service.remove(pb::RemoveRequest { node: list_nodes(successor).await.home }).await.unwrap_err();
+    assert!(refusal.message().contains("wkctl nodes drain"), "{refusal}");
+    wait_until("all groups have one leader", async || {
+        let serving_node = NodeId(u16::try_from(list_nodes(successor).await.home).unwrap());
+        successor.engine().dispatch().shards.groups().list().iter().all(|group| group.leader() == Some(serving_node))
+    })
+    .await;
+
+    let has_two_members = |reply: &pb::NodesReply| reply.nodes.len() == 2 && reply.votes == [reply.home];
+    let removed_id = list_nodes(successor).await.node;
+    // The leader of the node group may still be moving, so the response can be "try again".
+    let must_retry = |status: tonic::Status| status.code() == tonic::Code::Unavailable;
+    wait_until("a final answer", async || !service.remove(pb::RemoveRequest { node: removed_id }).await.is_err_and(must_retry)).await;
+    wait_until("it knows that it was taken out", async || list_nodes(successor).await.left).await;
+    let survivor = if removed_id == 1002 { &third } else { &second };
+    wait_until("the others do without it", async || has_two_members(&list_nodes(survivor).await)).await;
+    let late_refusal = service.drain(pb::DrainRequest { node: 1001, drained: false }).await.unwrap_err();
+    assert!(late_refusal.message().contains("no member any more"), "{late_refusal}");
+    assert_eq!(first.stop().await, 0);
+    for node in [third, second] {
+        node.close().await;
+    }
+}
+
+#[tokio::test]
+async fn follower_crash_under_load_does_not_stall_writes() {
+    let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    // The timeouts are too long for an election during the test. So any pause can only be caused by the dead follower.
+    let no_elections = |config: Config| {
+        let (election_timeout_min, election_timeout_max) = (Duration::from_secs(50), Duration::from_secs(60));
+        Config { raft: RaftOptions { election_timeout_min, election_timeout_max, ..config.raft.clone() }, ..config }
+    };
+    let first_port = free_port();
+    let first = Node::open_with(folders[0].path(), &no_elections(first_node_config(folders[0].path(), first_port))).await.unwrap();
+    let second = Node::open_with(folders[1].path(), &no_elections(joining_config(folders[1].path(), 1002, first_port))).await.unwrap();
+    let yaml = format!(
+        "cluster:\n  nodeId: 1003\n  addr: tcp://127.0.0.1:{}\n  seed: 1001@127.0.0.1:{first_port}\n  token: {TOKEN}\n  slotGroupCount: {GROUPS}\nraft:\n  \
+         electionMin: 50s\n  electionMax: 60s\n",
+        free_port()
+    );
+    let start = async || start_daemon(folders[2].path(), &yaml).await;
+    let third = start().await;
+    wait_for_three_voters(&first).await;
+
+    let mut client = Client::connect(&first.socket).await;
+    let (mut third, mut longest) = (Some(third), Duration::ZERO);
+    for id in 1..=600 {
+        if id == 200 {
+            third.take().unwrap().kill();
+        }
+        let started = Instant::now();
+        let stored =
+            client.append(append_request(&[(&format!("g{}", id % 7), vec![TestMessage::new(id, "ann", "", b"text")])])).await.unwrap();
+        assert_eq!(stored[0].error, None, "message {id}");
+        longest = longest.max(started.elapsed());
+    }
+    // The connection of a dead node is given up after 10 s at the latest.
+    assert!(longest < Duration::from_secs(10), "a message took {longest:?}");
+
+    let third = start().await;
+    wait_until("the copy has all again", async || {
+        let listing = list_nodes(&first).await.nodes.into_iter().find(|node| node.id == 1003).unwrap();
+        listing.whole && listing.behind == 0 && listing.groups_missing == 0 && listing.silent_ms.is_some_and(|silence| silence < 1_000)
+    })
+    .await;
+    assert_eq!(third.stop().await, 0);
+    let follower = DataDb::open(&folders[2].path().join("data/cluster/data"), &Options::default()).unwrap();
+    assert!(replicated_rows(&follower) == replicated_rows(first.engine().db()), "the copies differ");
+    for node in [second, first] {
+        node.close().await;
+    }
+}
+
+/// Uses a configuration like that of the original: the same list of nodes everywhere, and no token.
+#[tokio::test]
+async fn nodes_with_same_static_list_form_a_cluster() {
+    let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let init_nodes: Vec<PeerNode> = (1001..=1003).map(|id| peer_node(id, free_port())).collect();
+    let configs = folders.iter().zip(&init_nodes).map(|(folder, entry)| {
+        let peers = PeerConfig { listen: ListenAddr::local(entry.addr.port), init_nodes: init_nodes.clone(), ..PeerConfig::default() };
+        Config { node: NodeId(entry.id), peers, ..first_node_config(folder.path(), 0) }
+    });
+    let configs: Vec<Config> = configs.collect();
+    let opening = folders.iter().zip(&configs).map(|(folder, config)| Node::open_with(folder.path(), config));
+    let opened: Vec<Node> = join_all(opening).await.into_iter().map(Result::unwrap).collect();
+    write_messages(&opened[0], 1).await;
+    wait_for_equal_replicas(&opened.iter().collect::<Vec<_>>()).await;
+    assert_eq!(list_nodes(&opened[2]).await.home, 1001);
+    for node in opened.into_iter().rev() {
+        node.close().await;
+    }
+}
+
+/// Starts a node until it says that it waits for this reason.
+async fn assert_start_waits(config: &Config, expected_text: &str) {
+    let (metrics, reported) = (Metrics::register(&wk_telemetry::Metrics::new()), Notify::new());
+    let on_stage = |stage| {
+        if matches!(stage, Stage::Waiting(reason) if reason.contains(expected_text)) {
+            reported.notify_one();
+        }
+    };
+    tokio::select! {
+        _ = Engine::open(config, &metrics, on_stage) => unreachable!("it did not wait: {expected_text}"),
+        reported = tokio::time::timeout(WAIT_TIMEOUT, reported.notified()) => reported.expect(expected_text),
+    }
+}
+
+#[tokio::test]
+async fn join_failure_explains_the_fix() {
+    let folders: [TempDir; 2] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let first_port = free_port();
+    let first = Node::open_with(folders[0].path(), &first_node_config(folders[0].path(), first_port)).await.unwrap();
+    let (join_config, unused_port) = (joining_config(folders[1].path(), 1002, first_port), free_port());
+    for (peers, expected_text) in [
+        (PeerConfig { token: Secret::new("another, as long"), ..join_config.peers.clone() }, "cluster.token differs"),
+        (PeerConfig { insecure: true, ..join_config.peers.clone() }, "cluster.insecure differs"),
+        (PeerConfig { seeds: vec![peer_node(1001, unused_port)], ..join_config.peers.clone() }, "nothing listens there: start the node"),
+    ] {
+        assert_start_waits(&Config { peers, ..join_config.clone() }, expected_text).await;
+    }
+    let [server_addr, occupied_addr] = [unused_port, first_port].map(|port| Some(peer_node(1002, port).addr));
+    for (config, expected_text) in [
+        (Config { node: NodeId(1001), ..join_config.clone() }, "cluster.seed names only node 1001, which is this one"),
+        (Config { peers: PeerConfig { server_addr, ..join_config.peers.clone() }, ..join_config.clone() }, "set cluster.serverAddr there"),
+        (
+            Config { peers: PeerConfig { server_addr: occupied_addr, ..join_config.peers.clone() }, ..join_config.clone() },
+            "node 1001 answers there, not 1002",
+        ),
+        // In this last case the first node can reach the new one.
+        (Config { slot_groups: 4, ..join_config.clone() }, "cluster.slotGroupCount is 4 there and 2 in the cluster"),
+    ] {
+        let refused = Node::open_with(folders[1].path(), &config).await.err().expect(expected_text);
+        let error_text = format!("{refused}");
+        assert!(error_text.contains(expected_text), "{error_text}");
+    }
+
+    let link_settings = LinkSettings {
+        node: NodeId(1002),
+        listen: ListenAddr::local(0).0,
+        token: Secret::new(TOKEN),
+        insecure: false,
+        lease: join_config.raft.election_timeout_max,
+        init_nodes: Vec::new(),
+        seeds: Vec::new(),
+        server_addr: None,
+        address_file: None,
+    };
+    let links = Links::open(link_settings, "").unwrap();
+    let request = JoinRequest {
+        node: 1002,
+        address: String::new(),
+        born: 1,
+        features: features::NEWEST,
+        unix_ms: wk_rpc::clock::unix_ms() - 60_000,
+        slot_groups: GROUPS.into(),
+    };
+    let reply = links.request_join(&format!("127.0.0.1:{first_port}"), request).await.unwrap();
+    assert!(reply.refusal.contains("s behind that of node 1001: set both by NTP"), "{reply:?}");
+    assert_eq!(list_nodes(&first).await.nodes.len(), 1, "none of them was let in");
+    first.close().await;
+}
+
+#[tokio::test]
+async fn data_of_another_cluster_is_refused_on_join() {
+    let folders: [TempDir; 2] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let first_port = free_port();
+    let first = Node::open_with(folders[0].path(), &first_node_config(folders[0].path(), first_port)).await.unwrap();
+    let join_config = joining_config(folders[1].path(), 1002, first_port);
+    let single = Config { peers: PeerConfig { seeds: Vec::new(), ..join_config.peers.clone() }, ..join_config.clone() };
+    let other = Node::open_with(folders[1].path(), &single).await.unwrap();
+    write_messages(&other, 1).await;
+    other.close().await;
+    let refused = Node::open_with(folders[1].path(), &join_config).await.err().expect("another cluster answers").to_string();
+    assert!(refused.contains("start with an empty data folder") && refused.contains("remove cluster.seed"), "{refused}");
+
+    first.close().await;
+    let other = Node::open_with(folders[1].path(), &join_config).await.unwrap();
+    write_messages(&other, 101).await;
+    other.close().await;
+}
+
+#[tokio::test]
+async fn follower_compacts_removed_messages() {
+    let folders: [TempDir; 2] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let first_port = free_port();
+    let first = Node::open_with(folders[0].path(), &first_node_config(folders[0].path(), first_port)).await.unwrap();
+    // The first retention check also finds removed messages, so it is postponed.
+    let retention = Retention { min_age: WAIT_TIMEOUT * 1_000, ..Retention::default() };
+    let follower =
+        Node::open_with(folders[1].path(), &Config { retention, ..joining_config(folders[1].path(), 1002, first_port) }).await.unwrap();
+    let mut client = Client::connect(&first.socket).await;
+    let mut payload = vec![0; 500_000];
+    for id in 1..=9 {
+        getrandom::fill(&mut payload).unwrap();
+        client.append(append_request(&[("g", vec![TestMessage::new(id, "ann", "", &payload)])])).await.unwrap();
+    }
+    let size = || follower.engine().db().stats().files_bytes;
+    wait_until("a flush of all messages", async || size() > 4_500_000).await;
+    assert_eq!(remove_messages(&mut client, clear_op("g", Some(pb::clear_request::Before::Seq(5)))).await, Ok(4));
+    wait_until("a compaction on the copy", async || size() < 3_500_000).await;
+    follower.close().await;
+    first.close().await;
+}

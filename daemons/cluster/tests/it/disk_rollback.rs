@@ -1,0 +1,106 @@
+//! Tests nodes of a cluster that come back after losing data.
+
+use std::fs;
+
+use tempfile::TempDir;
+
+use crate::clustering::{
+    first_node_config, free_port, joining_config, list_nodes, replicated_rows, wait_for_equal_replicas, wait_for_three_voters, wait_until,
+    write_messages,
+};
+use crate::node::Node;
+use crate::upgrade;
+
+#[tokio::test]
+async fn node_recovers_lost_log_from_peers() {
+    let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let first_port = free_port();
+    let first = Node::open_with(folders[0].path(), &first_node_config(folders[0].path(), first_port)).await.unwrap();
+    let second = Node::open_with(folders[1].path(), &joining_config(folders[1].path(), 1002, first_port)).await.unwrap();
+    let config = joining_config(folders[2].path(), 1003, first_port);
+    let third = Node::open_with(folders[2].path(), &config).await.unwrap();
+    wait_for_three_voters(&first).await;
+    write_messages(&first, 1_001).await;
+    third.close().await;
+    fs::remove_dir_all(&config.raft_folder).unwrap();
+    write_messages(&first, 1_101).await;
+    let third = Node::open_with(folders[2].path(), &config).await.unwrap();
+    wait_for_equal_replicas(&[&first, &second, &third]).await;
+    wait_until("three nodes that count", async || {
+        let all = list_nodes(&first).await.nodes;
+        all.len() == 3 && all.iter().all(|node| node.whole && node.waits_for.is_empty())
+    })
+    .await;
+    for node in [third, second, first] {
+        node.close().await;
+    }
+}
+
+#[tokio::test]
+async fn diverged_node_is_reset_from_snapshots() {
+    let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let first_port = free_port();
+    let configs = [
+        first_node_config(folders[0].path(), first_port),
+        joining_config(folders[1].path(), 1002, first_port),
+        joining_config(folders[2].path(), 1003, first_port),
+    ];
+    let open = async |index: usize| Node::open_with(folders[index].path(), &configs[index]).await.unwrap();
+    let first = open(0).await;
+    let second = open(1).await;
+    let third = open(2).await;
+    wait_for_three_voters(&first).await;
+    write_messages(&first, 1_001).await;
+    wait_for_equal_replicas(&[&first, &second, &third]).await;
+    second.close().await;
+    let old_disk = tempfile::tempdir().unwrap();
+    for folder in ["cluster", "raft"] {
+        upgrade::copy_folder(&folders[1].path().join(folder), &old_disk.path().join(folder));
+    }
+    let second = open(1).await;
+    third.close().await;
+    write_messages(&first, 1_101).await;
+    wait_for_equal_replicas(&[&first, &second]).await;
+    second.close().await;
+    first.close().await;
+    for folder in ["cluster", "raft"] {
+        fs::remove_dir_all(folders[1].path().join(folder)).unwrap();
+        upgrade::copy_folder(&old_disk.path().join(folder), &folders[1].path().join(folder));
+    }
+
+    // The first node stays down. It is the only one that has the entries which the other two lack.
+    let (second, third) = tokio::join!(open(1), open(2));
+    wait_until("another node that serves", async || list_nodes(&second).await.home != 1001).await;
+    let serving_node = if list_nodes(&second).await.home == 1002 { &second } else { &third };
+    write_messages(serving_node, 1_201).await;
+
+    let mut first = open(0).await;
+    let has_diverged = |node: &Node| node.engine().dispatch().shards.groups().any_diverged();
+    wait_until("the difference is found", async || has_diverged(&first)).await;
+    // Do what the daemon does: abandon the diverged groups and restart, until there are none.
+    while has_diverged(&first) {
+        first.engine().dispatch().shards.groups().abandon_diverged(77).await.unwrap();
+        first.close().await;
+        first = open(0).await;
+        let is_in_sync = || replicated_rows(first.engine().db()) == replicated_rows(serving_node.engine().db());
+        wait_until("a copy like that of the others", async || has_diverged(&first) || is_in_sync()).await;
+    }
+    wait_for_equal_replicas(&[&first, &second, &third]).await;
+    wait_until("three nodes that count", async || list_nodes(serving_node).await.nodes.iter().all(|node| node.whole)).await;
+    let groups = first.engine().dispatch().shards.groups().list();
+    assert!(groups.iter().any(|group| group.diverged_at_ms() == Some(77)));
+    drop(groups);
+    // Clients see the loss as a restore, whichever node serves.
+    wait_until("a new epoch of the messages", async || {
+        [&first, &second, &third].iter().all(|node| {
+            let shards = &node.engine().dispatch().shards;
+            shards.refresh_content_epoch().unwrap();
+            shards.content_epoch() == 78
+        })
+    })
+    .await;
+    wait_for_equal_replicas(&[&first, &second, &third]).await;
+    for node in [first, second, third] {
+        node.close().await;
+    }
+}

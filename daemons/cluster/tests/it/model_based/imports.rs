@@ -1,0 +1,363 @@
+//! Tests imports with random sequences of events, while clients write to the same channels. Every response must agree with a simple model.
+//! The events include crashes, repeated requests, moves to another node, and restores of a backup.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::{BufMut, BytesMut};
+use parking_lot::Mutex;
+use proptest::prelude::*;
+use proptest::test_runner::TestRunner;
+use wk_cluster::channel::channel_heads::read_recent;
+use wk_cluster::channel::command::{
+    ChannelResult, Delete, Import, SENDERS_VERSION, StoredAt, Trim, begin_append, decode_imported, encode_delete, encode_import,
+    encode_trims,
+};
+use wk_cluster::error::Refusal;
+use wk_cluster::retention::plan::Planner;
+use wk_cluster::retention::{Limits, RetentionSettings};
+use wk_link::codec::Reader;
+use wk_link::record::{StoredMessage, encode_row};
+use wk_proto::cluster::v1 as pb;
+use wk_store::{Cf, GroupId, keys};
+use wk_types::Bucket;
+
+use super::harness::{Harness, RESTORE_SEQ_GAP};
+use crate::client::{TestMessage, encode_batches, group_channel};
+
+const USERS: usize = 3;
+const CHANNELS: usize = 2;
+/// Number of messages that the retention limit keeps.
+const RETAINED_COUNT: usize = 3;
+
+#[derive(Debug, Clone)]
+enum Event {
+    /// Channel and writer.
+    Send(usize, usize),
+    /// Repeats a message that was sent or imported earlier.
+    Resend(usize),
+    /// Fields: channel, the old messages (each with its distance to the previous sequence, and its sender), whether the channel stays
+    /// claimed.
+    Import(usize, Vec<(u32, usize)>, bool),
+    /// Repeats an earlier import request.
+    RepeatImport(usize),
+    /// Fields: channel, number of oldest sequences to remove.
+    Trim(usize, u32),
+    /// Fields: channel, position of the message to delete.
+    Delete(usize, usize),
+    Apply(Vec<usize>),
+    MoveToNewNode,
+    Crash,
+    /// Makes a backup, sends these messages (channel and sender), and then restores the backup, which loses them.
+    LoseByRestore(Vec<(usize, usize)>),
+}
+
+fn event() -> impl Strategy<Value = Event> {
+    let (channel, user) = (0..CHANNELS, 0..USERS);
+    let lost = prop::collection::vec((channel.clone(), user.clone()), 0..5);
+    let old_messages = prop::collection::vec((prop_oneof![3 => Just(1_u32), 1 => 2..90_u32], user.clone()), 0..5);
+    prop_oneof![
+        200 => (channel.clone(), user).prop_map(|(c, u)| Event::Send(c, u)),
+        100 => (0..30_usize).prop_map(Event::Resend),
+        200 => (channel.clone(), old_messages, any::<bool>()).prop_map(|(c, old_messages, more)| Event::Import(c, old_messages, more)),
+        100 => (0..15_usize).prop_map(Event::RepeatImport),
+        60 => (channel.clone(), 0..60_u32).prop_map(|(c, count)| Event::Trim(c, count)),
+        60 => (channel.clone(), 0..9_usize).prop_map(|(c, position)| Event::Delete(c, position)),
+        150 => prop::collection::vec(1..5_usize, 0..4).prop_map(Event::Apply),
+        // These events are rare, because they are slow.
+        1 => Just(Event::MoveToNewNode),
+        2 => Just(Event::Crash),
+        1 => lost.prop_map(Event::LoseByRestore),
+    ]
+}
+
+/// Model of a channel.
+#[derive(Debug, Clone, Default)]
+struct ModelChannel {
+    /// Id, sender and time (in seconds) of each message, by sequence.
+    messages: BTreeMap<u32, (i64, usize, i64)>,
+    /// First sequence that is kept.
+    first: u32,
+    /// Sequence and id of the newest message.
+    last: (u32, i64),
+    /// Newest message of each user.
+    last_sent_seqs: [u32; USERS],
+    claimed: bool,
+    /// Number of restores since the last message was sent to this channel.
+    restores: u32,
+}
+
+impl ModelChannel {
+    fn put(&mut self, seq: u32, sent: &SentMessage) {
+        if self.first > self.last.0 {
+            self.first = seq;
+        }
+        self.messages.insert(seq, (sent.message.id, sent.user, sent.timestamp_s));
+        (self.last, self.last_sent_seqs[sent.user]) = ((seq, sent.message.id), seq);
+    }
+}
+
+/// A message, and where it was stored last.
+#[derive(Debug, Clone)]
+struct SentMessage {
+    channel: usize,
+    user: usize,
+    message: TestMessage,
+    timestamp_s: i64,
+    seq: u32,
+}
+
+/// An import request. `old_messages` has the original sequence of each message, and its index in [`Scenario::sent`].
+#[derive(Debug, Clone)]
+struct ModelImport {
+    channel: usize,
+    after: (u32, i64),
+    old_messages: Vec<(u32, usize)>,
+    more: bool,
+}
+
+#[derive(Debug)]
+enum ExpectedResponse {
+    Append(ChannelResult),
+    Import(pb::ImportReply),
+}
+
+struct Scenario<'a> {
+    harness: &'a mut Harness,
+    run_id: u64,
+    logs: [ModelChannel; CHANNELS],
+    sent: Vec<SentMessage>,
+    requests: Vec<ModelImport>,
+    /// Expected responses, by log index.
+    expected: Vec<(u64, ExpectedResponse)>,
+}
+
+impl Scenario<'_> {
+    fn uid(&self, user: usize) -> String {
+        format!("u{user}-{}", self.run_id)
+    }
+
+    fn channel_id(&self, channel: usize) -> String {
+        format!("import{channel}-{}", self.run_id)
+    }
+
+    /// Creates a new message.
+    fn new_message(&self, channel: usize, user: usize) -> SentMessage {
+        let sent_index = self.sent.len();
+        let id = i64::try_from(self.run_id).expect("small") * 1000 + i64::try_from(sent_index).expect("small") + 1;
+        let msg_no = if sent_index.is_multiple_of(3) { String::new() } else { format!("no{sent_index}") };
+        // Times of old messages sometimes go backwards.
+        let timestamp_s = 1000 + 2 * (id % 1000) - id * id % 7;
+        SentMessage { channel, user, message: TestMessage::new(id, &self.uid(user), &msg_no, b"x"), timestamp_s, seq: 0 }
+    }
+
+    /// Sends a message. If it was stored before, `previous_index` is its index in [`Scenario::sent`].
+    fn append(&mut self, sent: SentMessage, previous_index: Option<usize>) {
+        let mut command = begin_append(SENDERS_VERSION, sent.timestamp_s * 1000, 0);
+        command.put_slice(&encode_batches(&[(&self.channel_id(sent.channel), vec![sent.message.clone()])]));
+        let (index, log) = (self.harness.propose_messages(command.freeze()), &mut self.logs[sent.channel]);
+        let duplicate = previous_index.is_some() && sent.seq >= log.first;
+        if log.claimed && !duplicate {
+            self.expected.push((index, ExpectedResponse::Append(ChannelResult::Refused(Refusal::importing()))));
+            return;
+        }
+        let seq = if duplicate { sent.seq } else { log.last.0 + log.restores * RESTORE_SEQ_GAP + 1 };
+        let stored = StoredAt { message_id: sent.message.id, seq: seq.into(), duplicate };
+        let result = ChannelResult::Stored { timestamp_s: sent.timestamp_s, messages: vec![stored] };
+        self.expected.push((index, ExpectedResponse::Append(result)));
+        if !duplicate {
+            log.put(seq, &sent);
+            log.restores = 0;
+            let sent = SentMessage { seq, ..sent };
+            match previous_index {
+                Some(sent_index) => self.sent[sent_index] = sent,
+                None => self.sent.push(sent),
+            }
+        }
+    }
+
+    fn import(&mut self, request: &ModelImport) {
+        let mut records = BytesMut::new();
+        for (seq, sent_index) in &request.old_messages {
+            let SentMessage { message, timestamp_s, .. } = &self.sent[*sent_index];
+            StoredMessage::encode_from_row(&mut records, (*seq).into(), &encode_row(*timestamp_s, &message.encode()));
+        }
+        let (channel_id, (after_seq, after_id)) = (self.channel_id(request.channel), request.after);
+        let import = Import {
+            channel_type: 2,
+            channel_id: &channel_id,
+            after_seq: after_seq.into(),
+            after_id,
+            has_more: request.more,
+            records: &records,
+        };
+        let index = self.harness.propose_messages(encode_import(&import));
+        let (restores, log) = (self.harness.restores, &mut self.logs[request.channel]);
+        let mut done = log.last == request.after;
+        if done {
+            log.claimed = request.more;
+            for (seq, sent_index) in &request.old_messages {
+                self.sent[*sent_index].seq = *seq;
+                log.put(*seq, &self.sent[*sent_index]);
+                // Clients of the old server may also know newer messages, so the gap after a restore applies to imported channels too.
+                log.restores = restores;
+            }
+        } else if let Some((seq, sent_index)) = request.old_messages.last() {
+            done = self.sent[*sent_index].seq == *seq && *seq >= log.first;
+        }
+        let (last_seq, last_id) = log.last;
+        self.expected.push((index, ExpectedResponse::Import(pb::ImportReply { done, last_seq, last_id })));
+    }
+
+    fn step(&mut self, event: &Event) -> Result<(), TestCaseError> {
+        match event {
+            Event::Send(channel, user) => self.append(self.new_message(*channel, *user), None),
+            Event::Resend(sent_index) => {
+                if let Some(sent) = self.sent.get(*sent_index).cloned() {
+                    self.append(sent, Some(*sent_index));
+                }
+            }
+            Event::Import(channel, steps, more) => {
+                let after = self.logs[*channel].last;
+                let (mut seq, mut old_messages) = (after.0, Vec::new());
+                for (step, user) in steps {
+                    seq += step;
+                    old_messages.push((seq, self.sent.len()));
+                    self.sent.push(self.new_message(*channel, *user));
+                }
+                let request = ModelImport { channel: *channel, after, old_messages, more: *more };
+                self.import(&request);
+                self.requests.push(request);
+            }
+            Event::RepeatImport(sent_index) => {
+                if let Some(request) = self.requests.get(*sent_index).cloned() {
+                    self.import(&request);
+                }
+            }
+            Event::Trim(channel, count) => {
+                let (channel_id, log) = (self.channel_id(*channel), &mut self.logs[*channel]);
+                log.first = (log.first + count).min(log.last.0 + 1);
+                log.messages = log.messages.split_off(&log.first);
+                let first = log.first.into();
+                self.harness.propose_messages(encode_trims(&[Trim {
+                    channel_type: 2,
+                    channel_id: &channel_id,
+                    first_seq: first,
+                    first_time_s: 0,
+                }]));
+            }
+            Event::Delete(channel, position) => {
+                let (channel_id, log) = (self.channel_id(*channel), &mut self.logs[*channel]);
+                let Some(seq) = log.messages.keys().nth(*position).copied() else { return Ok(()) };
+                let (message_id, ..) = log.messages.remove(&seq).expect("it is there");
+                self.harness.propose_messages(encode_delete(&Delete {
+                    channel_type: 2,
+                    channel_id: &channel_id,
+                    messages: vec![(seq.into(), message_id)],
+                }));
+            }
+            Event::Apply(batch_sizes) => {
+                self.harness.apply(batch_sizes);
+                self.check()?;
+            }
+            Event::MoveToNewNode => {
+                self.harness.apply(&[2]);
+                self.harness.move_to_new_node();
+                self.check()?;
+            }
+            Event::Crash => {
+                self.harness.crash();
+                self.harness.apply(&[3, 1]);
+                self.check()?;
+            }
+            Event::LoseByRestore(messages) => {
+                self.step(&Event::Apply(Vec::new()))?;
+                let backup = self.harness.backup();
+                let logs = self.logs.clone();
+                let sent = self.sent.clone();
+                messages.iter().for_each(|(channel, user)| self.append(self.new_message(*channel, *user), None));
+                self.step(&Event::Apply(Vec::new()))?;
+                let client_seqs = std::mem::replace(&mut self.logs, logs).map(|log| log.last.0);
+                self.sent = sent;
+                self.harness.restore(&backup);
+                for (log, client_seqs) in self.logs.iter_mut().zip(client_seqs) {
+                    log.restores += 1;
+                    prop_assert!(log.last.0 + log.restores * RESTORE_SEQ_GAP >= client_seqs, "a client would miss the next message");
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn check(&mut self) -> Result<(), TestCaseError> {
+        for (index, expected) in std::mem::take(&mut self.expected) {
+            let response = self.harness.response(index);
+            let is_new = match expected {
+                ExpectedResponse::Append(expected) => {
+                    let result = ChannelResult::read(&mut Reader::new(response)).expect("a result");
+                    prop_assert_eq!(&result, &expected);
+                    matches!(&expected, ChannelResult::Stored { messages, .. } if !messages[0].duplicate)
+                }
+                ExpectedResponse::Import(expected) => {
+                    prop_assert_eq!(decode_imported(response), Ok(expected));
+                    false
+                }
+            };
+            let journal = self.harness.db.get(Cf::Jrnl, keys::jrnl(GroupId(2), index)).expect("a read");
+            prop_assert_eq!(journal.is_some(), is_new, "only what was sent here is delivered");
+        }
+        (0..CHANNELS).try_for_each(|channel| self.check_channel(channel))
+    }
+
+    fn check_channel(&self, channel: usize) -> Result<(), TestCaseError> {
+        let (id, log) = (self.channel_id(channel), &self.logs[channel]);
+        for (user, floor) in (0..USERS).zip([0, log.last.0 / 2, log.last.0.saturating_sub(5)]) {
+            let query = pb::HeadOf { channel: Some(group_channel(&id)), uid: self.uid(user), floor, ..Default::default() };
+            let found = read_recent(&self.harness.db, &pb::RecentRequest { channels: vec![query], limit: 1000 }).expect("messages");
+            let (head, records) =
+                (found.channels[0].head.expect("a head"), StoredMessage::read_all(&found.channels[0].records).expect("records"));
+            let rows: Vec<_> = records.iter().map(|row| (row.message_seq, row.message.message_id, row.timestamp_s)).collect();
+            let messages_after = |seq: u32| log.messages.range(seq + 1..);
+            prop_assert_eq!(
+                rows,
+                messages_after(floor).map(|(seq, (id, _, timestamp_s))| (u64::from(*seq), *id, *timestamp_s)).collect::<Vec<_>>()
+            );
+            prop_assert_eq!((head.last, head.own), (log.last.0, log.last_sent_seqs[user]));
+            let floor = floor.max(head.own).max(head.first.saturating_sub(1));
+            let unread = head.last.saturating_sub(floor).saturating_sub(head.gone);
+            prop_assert_eq!(usize::try_from(unread).expect("few"), messages_after(floor).count(), "unread of {} in {}", user, id);
+        }
+        let limits = Limits { count: Some(RETAINED_COUNT as u64), ..Limits::default() };
+        let settings = RetentionSettings { by_type: [(2, limits)].into(), ..RetentionSettings::default() };
+        let planner = Planner { settings, forced_age_s: None, now_s: 4_000_000_000, cutoff_s: 4_000_000_000 };
+        let due = planner.plan_bucket(&self.harness.db, Bucket::for_key(&id)).expect("a bucket");
+        let first = due.iter().find(|due| due.channel.id == id).map(|due| due.first_seq);
+        let first_retained = log.messages.keys().rev().nth(RETAINED_COUNT - 1).filter(|seq| **seq > log.first && !log.claimed);
+        prop_assert_eq!(first, first_retained.map(|seq| u64::from(*seq)), "a limit keeps messages, not sequences");
+        Ok(())
+    }
+}
+
+#[test]
+fn imports_match_the_model() {
+    static NEXT_RUN: AtomicU64 = AtomicU64::new(0);
+    let harness = Mutex::new(Harness::new());
+    let run_id = |events: Vec<Event>| {
+        let mut harness = harness.lock();
+        let log = ModelChannel { first: 1, restores: harness.restores, ..ModelChannel::default() };
+        let mut scenario = Scenario {
+            harness: &mut harness,
+            run_id: NEXT_RUN.fetch_add(1, Ordering::Relaxed),
+            logs: [log.clone(), log],
+            sent: Vec::new(),
+            requests: Vec::new(),
+            expected: Vec::new(),
+        };
+        events.iter().chain([&Event::Apply(vec![7])]).try_for_each(|event| scenario.step(event))
+    };
+    // Run fewer cases, because these scenarios open new databases, which makes them about ten times slower.
+    let config = ProptestConfig::with_cases(ProptestConfig::default().cases / 8).clone_with_source_file(file!());
+    if let Err(error) = TestRunner::new(config).run(&prop::collection::vec(event(), 1..60), run_id) {
+        panic!("{error}");
+    }
+}

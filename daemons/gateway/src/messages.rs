@@ -1,0 +1,514 @@
+//! Messages between reactors and hubs, and the queues that other threads fill for a reactor.
+//!
+//! Each reactor calls its own hub ([`EventHandler`]). Other threads collect their messages for a reactor, such as items from workers, and post them
+//! as one batch. They wake the reactor only if it is sleeping. The queue of a reactor is unbounded, but its content is limited indirectly: responses by
+//! the limit of unanswered SENDs, and RECVs by the output budget ([`MemoryBudget`]).
+
+use std::os::fd::OwnedFd;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use bytes::Bytes;
+use smallvec::SmallVec;
+use tokio::sync::oneshot;
+use wk_link::Kind;
+use wk_link::item::Receipt;
+use wk_types::{Bucket, ConnId, MessageId, ProcessAddr};
+use wk_wire::jsonrpc::{Dialect, Id};
+use wk_wire::{Connect, Flags, Sub, Version};
+
+use crate::reactor::{FreezeRequest, RestoredConns};
+use crate::traffic::StatsBatch;
+
+mod handshakes;
+mod mailbox;
+
+pub use handshakes::{HandshakeGuard, HandshakeTracker};
+pub use mailbox::Mailbox;
+
+/// Location of a connection. A slot can be reused by a later connection, which then has another connection id.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ConnLocation {
+    pub conn: ConnId,
+    /// Slot of the connection inside its reactor.
+    pub slot: u32,
+    /// Reactor that has the connection.
+    pub reactor: u16,
+}
+
+/// Kind of a client listener.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Transport {
+    /// Plain TCP.
+    Tcp,
+    /// WebSocket over TCP.
+    Ws,
+    /// TLS over TCP.
+    Tls,
+    /// WebSocket over TLS.
+    Wss,
+}
+
+impl Transport {
+    /// True when the connection begins with a WebSocket upgrade.
+    pub fn is_ws(self) -> bool {
+        matches!(self, Self::Ws | Self::Wss)
+    }
+
+    /// True when everything except a PROXY header is encrypted.
+    pub fn has_tls(self) -> bool {
+        matches!(self, Self::Tls | Self::Wss)
+    }
+}
+
+/// Login of a client whose CONNECT was parsed.
+#[derive(Debug)]
+pub struct Login {
+    pub location: ConnLocation,
+    /// The CONNECT frame. Its uid has been validated.
+    pub connect: Connect,
+    /// Negotiated protocol version.
+    pub version: Version,
+    /// The client uses JSON-RPC.
+    pub json: bool,
+    /// JSON-RPC: whether keys are sent only in camelCase, or also in snake_case.
+    pub dialect: Dialect,
+    /// JSON-RPC: id of the request.
+    pub id: Option<Id>,
+    /// Address of the client, only for display.
+    pub peer: String,
+    /// Time of the accept. Unit: monotonic ms.
+    pub accepted_ms: u64,
+    /// Bucket of the uid.
+    pub bucket: Bucket,
+}
+
+/// A SEND of an authenticated connection.
+#[derive(Debug, Clone)]
+pub struct SendEvent {
+    /// Bucket of the sender's uid.
+    pub bucket: Bucket,
+    /// Id of the message.
+    pub message_id: MessageId,
+    /// Time when the gateway accepted the SEND. Unit: monotonic ms.
+    pub accepted_ms: u64,
+    pub pending: PendingSend,
+}
+
+/// Fields of a SEND that are needed to respond to it.
+#[derive(Debug, Clone)]
+pub struct PendingSend {
+    /// Connection that gets the response.
+    pub location: ConnLocation,
+    /// Sequence number that the client chose. It is echoed in the response.
+    pub client_seq: u32,
+    /// Flags of the frame. They are echoed in the response.
+    pub flags: Flags,
+    /// JSON-RPC: id of the request.
+    pub id: Option<Box<Id>>,
+    /// Size of the SEND. It counts against the connection's limit for unanswered SENDs until [`Command::Sendack`]. Unit: bytes.
+    pub size_bytes: u32,
+    /// Time when the gateway accepted the SEND, for the latency metric. Unit: monotonic µs.
+    pub accepted_us: u64,
+    /// Encoded `wk_link::item::Send`, which has the `client_msg_no`.
+    pub body: Bytes,
+}
+
+/// A SUB or UNSUB of a data channel.
+#[derive(Debug)]
+pub struct SubEvent {
+    pub location: ConnLocation,
+    /// The SUB frame. Its channel id has been validated.
+    pub sub: Sub,
+    /// JSON-RPC: id of the request.
+    pub id: Option<Id>,
+}
+
+/// Reason for the end of a connection. The label of `wk_gateway_conns_closed_total`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub enum CloseReason {
+    /// The peer closed or reset the connection.
+    PeerClosed,
+    /// The client sent a DISCONNECT or a WebSocket CLOSE.
+    ClientClosed,
+    /// The client sent invalid bytes, or a frame that is not allowed at this stage.
+    Malformed,
+    /// The CONNECT, or the response to it, did not arrive in time.
+    HandshakeTimeout,
+    /// The client sent nothing within the idle timeout.
+    IdleTimeout,
+    /// The CONNECT was refused.
+    Refused,
+    /// A worker asked the gateway to close the connection.
+    Kicked,
+    /// This connection has too much unsent output.
+    OutputFull,
+    /// All connections together have too much unsent output, and this one has a large amount.
+    OutputBudget,
+    /// The client has not read its pending output for too long.
+    OutputStalled,
+    /// There are too many connections from the client's address.
+    AddressLimit,
+    /// The gateway is stopping.
+    Stopping,
+    /// A panic was caught while bytes of the connection were handled.
+    Panicked,
+    /// The TLS handshake failed or the session broke: invalid bytes, no common version or cipher, or no certificate.
+    TlsError,
+    /// All file descriptors for clients are in use.
+    FdLimit,
+    /// All connections together buffer too much unprocessed input, and this one buffers a large amount.
+    InputBudget,
+}
+
+impl CloseReason {
+    /// Label values, in the order of the enum's numbers.
+    pub const NAMES: [&'static str; 16] = [
+        "peer",
+        "farewell",
+        "malformed",
+        "handshake",
+        "idle",
+        "refused",
+        "kicked",
+        "output_full",
+        "output_budget",
+        "output_stalled",
+        "address_limit",
+        "stopping",
+        "panicked",
+        "tls",
+        "full",
+        "input_budget",
+    ];
+
+    /// All reasons, in the order of their numbers.
+    pub const ALL: [Self; 16] = [
+        Self::PeerClosed,
+        Self::ClientClosed,
+        Self::Malformed,
+        Self::HandshakeTimeout,
+        Self::IdleTimeout,
+        Self::Refused,
+        Self::Kicked,
+        Self::OutputFull,
+        Self::OutputBudget,
+        Self::OutputStalled,
+        Self::AddressLimit,
+        Self::Stopping,
+        Self::Panicked,
+        Self::TlsError,
+        Self::FdLimit,
+        Self::InputBudget,
+    ];
+
+    /// True when the gateway sends a WebSocket CLOSE or a TLS `close_notify` before it closes the socket. False if the client is gone or does not
+    /// read, or if a panic or a TLS error may have corrupted the output.
+    pub fn is_graceful(self) -> bool {
+        !matches!(self, Self::PeerClosed | Self::OutputFull | Self::OutputBudget | Self::OutputStalled | Self::Panicked | Self::TlsError)
+    }
+
+    /// Index into [`CloseReason::NAMES`].
+    pub fn index(self) -> usize {
+        usize::from(self as u8)
+    }
+}
+
+/// Handles the events of reactors. Implemented by their hubs, and by tests.
+pub trait EventHandler: std::fmt::Debug + Send + Sync {
+    /// Runs one round of the hub, on the thread of its reactor. Drains `events` and `messages`. Puts the commands for the reactor into `commands`,
+    /// which must be empty. Returns the time by which the hub must be called again. Unit: monotonic ms.
+    fn run_round(
+        &self,
+        reactor: u16,
+        now_ms: u64,
+        events: &mut Vec<Event>,
+        messages: &mut Vec<MailboxMessage>,
+        commands: &mut Vec<Command>,
+    ) -> Option<u64>;
+}
+
+/// Event that a reactor reports to its hub.
+#[derive(Debug)]
+pub enum Event {
+    /// A CONNECT.
+    Login(Box<Login>),
+    /// A SEND.
+    Send(SendEvent),
+    /// A SUB. A connection can have at most [`crate::limits::PENDING_SUBS_MAX`] unanswered SUBs.
+    Sub(Box<SubEvent>),
+    /// A RECVACK, with the bucket of the uid.
+    Recvack(Bucket, Receipt),
+    /// A connection has ended. Reported only after an [`Event::Login`], and always as the connection's last event. Its socket may still be open.
+    Closed(ConnLocation, CloseReason),
+    /// This reactor has stopped accepting connections.
+    AcceptStopped(u16),
+    /// This reactor has closed all its connections after [`Command::Drain`].
+    Drained(u16),
+    /// The reactor has ended because its driver failed.
+    Failed(u16, String),
+}
+
+/// Entry in a reactor's mailbox. Both variants share one queue, so that they stay in order.
+#[derive(Debug)]
+pub enum MailboxMessage {
+    /// Message for the reactor's hub, which turns it into commands.
+    Worker(WorkerMessage),
+    /// Command for the reactor itself.
+    Command(Command),
+}
+
+impl MailboxMessage {
+    /// Returns the command; `None` for a message to the hub.
+    pub fn into_command(self) -> Option<Command> {
+        if let Self::Command(command) = self { Some(command) } else { None }
+    }
+}
+
+impl From<Command> for MailboxMessage {
+    fn from(command: Command) -> Self {
+        Self::Command(command)
+    }
+}
+
+/// Connections that get the same frame. Most messages are for one or two.
+pub type ConnIds = SmallVec<[ConnId; 2]>;
+
+/// Message from a worker to the hub of a reactor.
+#[derive(Debug, Clone)]
+pub enum WorkerMessage {
+    /// Item for a connection of this reactor. The [`ProcessAddr`] is the worker that sent it.
+    Item(ProcessAddr, Kind, Bytes),
+    /// Frame for connections of this reactor, see [`wk_link::item::FrameOut`].
+    Frame(Bytes, ConnIds),
+    /// Response to a SEND whose reactor is unknown. Every hub gets a copy.
+    UnroutedSendack(Bytes),
+    /// The push worker has received the item with this token.
+    ItemReceived(u64),
+    /// The user worker has finished (settled) this SEND.
+    SendSettled(MessageId),
+}
+
+impl WorkerMessage {
+    /// Size of the content. For a frame, this is its size times the number of its connections. Unit: bytes.
+    pub fn len(&self) -> usize {
+        match self {
+            Self::Item(_, _, body) | Self::UnroutedSendack(body) => body.len(),
+            Self::Frame(frame, conns) => frame.len() * conns.len(),
+            Self::ItemReceived(_) | Self::SendSettled(_) => 0,
+        }
+    }
+
+    /// True when the content is empty.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+}
+
+/// Command for a reactor.
+#[derive(Debug)]
+pub enum Command {
+    /// Start accepting on all listeners.
+    StartAccept,
+    /// Stop accepting. Answered by [`Event::AcceptStopped`].
+    StopAccept,
+    /// Take over an accepted socket from the main reactor.
+    Adopt(OwnedFd, Transport),
+    /// Response to a login. If the flag is true, the client is logged in once these bytes are written. If it is false, the connection is closed after
+    /// them.
+    Connack(ConnLocation, Bytes, bool),
+    /// Response to a SEND: the bytes to write (may be empty), [`PendingSend::size_bytes`] and [`PendingSend::accepted_us`].
+    Sendack(ConnLocation, Bytes, u32, u64),
+    /// Response to a SUB: the bytes to write (may be empty).
+    Suback(ConnLocation, Bytes),
+    /// A RECV for the client.
+    Write(ConnLocation, Bytes),
+    /// Send a frame (may be empty), then close the connection after this delay. Unit: ms.
+    Kick(ConnLocation, Bytes, u32),
+    /// Close at once.
+    Close(ConnLocation, CloseReason),
+    /// Resume work that had to wait: SENDs that were held back for a full link ([`SharedState::hold_sends`]) or for lack of message ids, and TLS handshakes
+    /// ([`HandshakeTracker::set_hold`]).
+    Resume,
+    /// Permanently stop accepting connections and passing SENDs to workers. Clients that are already connected may still log in.
+    Quiesce,
+    /// Reply on this channel, to show that the reactor's loop is still running.
+    HealthCheck(oneshot::Sender<()>),
+    /// Report the connections in the next [`crate::limits::INSPECT_BATCH_SLOTS`] slots, starting at this slot.
+    Inspect(usize, oneshot::Sender<StatsBatch>),
+    /// Cancel all requests to the kernel and serialize every connection, so that a new gateway program can take them over in this process.
+    Freeze(FreezeRequest),
+    /// Restore connections from the previous gateway program.
+    Restore(RestoredConns),
+    /// Half-close every connection after its last byte, then close it. Answered by [`Event::Drained`]. The reactor then ends.
+    Drain,
+}
+
+/// State shared by hubs and reactors.
+#[derive(Debug, Default)]
+pub struct SharedState {
+    /// While true, reactors pass no SENDs to workers, because a link is full. [`Command::Resume`] follows when the link has capacity.
+    pub hold_sends: AtomicBool,
+    /// Output that came from workers and is not sent yet.
+    pub output_budget: MemoryBudget,
+    /// Input from clients that is incomplete or held back.
+    pub input_budget: MemoryBudget,
+    /// TLS handshakes in progress.
+    pub handshakes: HandshakeTracker,
+    pre_login_conns: AtomicU64,
+    clients: AtomicU64,
+    /// Last token that was assigned to a SUB.
+    last_sub_token: AtomicU64,
+    unavailable: AtomicBucketSet,
+    /// Last time when a bucket had no available worker. Unit: monotonic ms.
+    last_unavailable_ms: AtomicU64,
+}
+
+impl SharedState {
+    /// True when a worker that is needed for logins in this bucket is unavailable. Login timeouts are then extended.
+    pub fn is_unavailable(&self, bucket: Bucket) -> bool {
+        self.unavailable.contains(bucket)
+    }
+
+    /// Number of accepted connections whose CONNECT has not reached the hub.
+    pub fn pre_login_conns(&self) -> u64 {
+        self.pre_login_conns.load(Ordering::SeqCst)
+    }
+
+    /// Counts an accepted connection.
+    pub fn inc_pre_login_conns(&self) {
+        self.pre_login_conns.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// Stops counting an accepted connection, because its CONNECT has reached the hub or it has ended without a CONNECT.
+    pub fn dec_pre_login_conns(&self) {
+        self.pre_login_conns.fetch_sub(1, Ordering::SeqCst);
+    }
+
+    /// Number of connections that are logged in and not ending.
+    pub fn clients(&self) -> u64 {
+        self.clients.load(Ordering::Relaxed)
+    }
+
+    /// Counts a successful login.
+    pub fn inc_clients(&self) {
+        self.clients.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Removes a client from the count, because its connection is ending.
+    pub fn dec_clients(&self) {
+        self.clients.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    /// Returns a new token for a SUB. Sessions use their connection id as token. The two cannot collide: SUB tokens are small, and connection ids
+    /// have the node number in their high bits.
+    pub fn next_sub_token(&self) -> u64 {
+        self.last_sub_token.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    /// Last token that was assigned to a SUB; 0: none yet.
+    pub fn last_sub_token(&self) -> u64 {
+        self.last_sub_token.load(Ordering::Relaxed)
+    }
+
+    /// Makes new SUB tokens larger than `last_sub_token`, the last token of the previous gateway program in this process.
+    pub fn restore_sub_token(&self, last_sub_token: u64) {
+        self.last_sub_token.fetch_max(last_sub_token, Ordering::Relaxed);
+    }
+
+    /// Sets the buckets that have no available worker.
+    pub fn set_unavailable(&self, now_ms: u64, is_unavailable: impl Fn(Bucket) -> bool) {
+        if self.unavailable.any() {
+            self.last_unavailable_ms.store(now_ms, Ordering::Relaxed);
+        }
+        self.unavailable.set(is_unavailable);
+    }
+
+    /// Last time when a bucket had no available worker; 0: never. Unit: monotonic ms.
+    pub fn last_unavailable_ms(&self) -> u64 {
+        self.last_unavailable_ms.load(Ordering::Relaxed)
+    }
+}
+
+/// Buckets without an available worker, one bit per bucket.
+#[derive(Debug)]
+struct AtomicBucketSet([AtomicU64; BUCKET_SET_WORDS]);
+
+const BUCKET_SET_WORDS: usize = wk_types::BUCKETS as usize / 64;
+
+impl Default for AtomicBucketSet {
+    fn default() -> Self {
+        Self(std::array::from_fn(|_| AtomicU64::new(0)))
+    }
+}
+
+impl AtomicBucketSet {
+    fn any(&self) -> bool {
+        self.0.iter().any(|word| word.load(Ordering::Relaxed) != 0)
+    }
+
+    fn contains(&self, bucket: Bucket) -> bool {
+        let index = usize::from(bucket.index());
+        self.0.get(index / 64).is_some_and(|word| word.load(Ordering::Relaxed) >> (index % 64) & 1 == 1)
+    }
+
+    fn set(&self, is_member: impl Fn(Bucket) -> bool) {
+        let mut buckets = Bucket::all();
+        for word in &self.0 {
+            let bits = (0..64).fold(0, |bits, bit| bits | u64::from(buckets.next().is_some_and(&is_member)) << bit);
+            word.store(bits, Ordering::Relaxed);
+        }
+    }
+}
+
+/// Counts the memory that all connections use together.
+#[derive(Debug, Default)]
+pub struct MemoryBudget(AtomicU64);
+
+impl MemoryBudget {
+    pub fn add(&self, bytes: usize) {
+        self.0.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    pub fn sub(&self, bytes: usize) {
+        self.0.fetch_sub(bytes as u64, Ordering::Relaxed);
+    }
+
+    /// Bytes in use.
+    pub fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn close_reason_index_matches_position_in_all() {
+        assert!(CloseReason::ALL.iter().enumerate().all(|(index, reason)| reason.index() == index));
+        assert_eq!(CloseReason::ALL.len(), CloseReason::NAMES.len());
+    }
+
+    #[test]
+    fn tracks_unavailable_buckets_and_last_outage() {
+        let shared = SharedState::default();
+        shared.set_unavailable(5, |b| b.index() % 3 == 0);
+        for bucket in Bucket::all() {
+            assert_eq!(shared.is_unavailable(bucket), bucket.index() % 3 == 0);
+        }
+        assert_eq!(shared.last_unavailable_ms(), 0);
+        shared.set_unavailable(9, |_| false);
+        shared.set_unavailable(12, |_| false);
+        assert_eq!(shared.last_unavailable_ms(), 9);
+    }
+
+    #[test]
+    fn budget_adds_and_subtracts() {
+        let budget = MemoryBudget::default();
+        budget.add(10);
+        budget.add(1);
+        budget.sub(4);
+        assert_eq!(budget.get(), 7);
+    }
+}

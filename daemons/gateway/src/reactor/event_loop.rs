@@ -1,0 +1,446 @@
+//! Event loop of a reactor. Each iteration is a *round*. It waits, handles completions, commands and timers, and then updates the I/O requests of
+//! every socket that was affected.
+//!
+//! A round submits its I/O only at the end, so that all output of a connection leaves in one send.
+
+use std::collections::{HashMap, VecDeque};
+use std::io;
+use std::net::TcpListener;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use nix::sys::eventfd::EventFd;
+use slab::Slab;
+use wk_link::item::Encoder;
+
+use super::accept::{AddressLimiter, Listener};
+use super::buffer_pool::BufferPool;
+use super::conn::{CloseRequest, Conn, ConnContext, Registration, Stage};
+use super::driver::Driver;
+use super::handover::FreezeRequest;
+use super::message_ids::MessageIds;
+use super::slot::{CloseState, IoOp, ReceiveState, Slot, SlotKey};
+use super::sys::Completion;
+use super::timer_wheel::TimerWheel;
+use super::{ReactorDeps, ws};
+use crate::limits::{HANDSHAKES_PER_ROUND, PROCESS_PAUSE_MS_MIN};
+use crate::messages::{CloseReason, Command, Event, Mailbox, MailboxMessage, Transport};
+use wk_rpc::clock::{monotonic_ms, monotonic_us};
+use wk_telemetry::LocalHistogram;
+
+/// Key of the timer that resumes accepting after a backoff. It cannot collide with the key of a slot, which is below 2^56.
+pub(super) const ACCEPT_TIMER: u64 = u64::MAX;
+
+/// Index of a reactor, and its channels to the other threads.
+pub(super) struct Wiring {
+    pub(super) index: u16,
+    /// Number of reactors that hold connections. The counter in a connection id, modulo this number, is the index of the connection's reactor.
+    pub(super) reactor_count: u16,
+    pub(super) mailbox: Arc<Mailbox<MailboxMessage>>,
+    /// Other threads write to this eventfd to wake the reactor after they have posted to its mailbox.
+    pub(super) wake_fd: Arc<EventFd>,
+    /// Reactors to which accepted sockets are passed. If empty, this reactor keeps the sockets.
+    pub(super) targets: Vec<Arc<Mailbox<MailboxMessage>>>,
+    pub(super) address_limiter: Arc<AddressLimiter>,
+    /// Set when the mailbox is not read any more.
+    pub(super) ended: Arc<AtomicBool>,
+}
+
+pub(super) struct Reactor {
+    pub(super) driver: Box<dyn Driver>,
+    pub(super) wiring: Wiring,
+    pub(super) deps: ReactorDeps,
+    pub(super) listeners: Vec<Listener>,
+    /// Connections should be accepted.
+    pub(super) accepting: bool,
+    /// [`Event::AcceptStopped`] still has to be sent.
+    pub(super) stop_accept_pending: bool,
+    /// Pending request to stop for a reexec to a new gateway program. It is carried out after the other commands of the round.
+    pub(super) freeze_request: Option<FreezeRequest>,
+    /// Time when the hub must be called even if there is no new event. Unit: monotonic ms.
+    hub_due_ms: Option<u64>,
+    pub(super) draining: bool,
+    /// Until this time the reactor does not search for slow clients to disconnect, because the last search found none. Unit: monotonic ms.
+    pub(super) next_evict_scan_ms: u64,
+    pub(super) next_target: usize,
+    pub(super) slots: Slab<Slot>,
+    pub(super) generation: u32,
+    pub(super) next_conn: u64,
+    pub(super) wheel: TimerWheel,
+    /// Slots that have changed in this round. Their I/O requests are updated at its end.
+    pub(super) dirty_slots: Vec<usize>,
+    pub(super) state: LoopState,
+    /// Latencies from SEND to SENDACK, collected during this round.
+    pub(super) sendack_latency: LocalHistogram,
+    /// Set only while requests are being cancelled for a reexec. It collects the buffer of each cancelled send, by slot.
+    pub(super) cancelled_sends: Option<HashMap<usize, Vec<u8>>>,
+}
+
+/// Working memory that all connections of a reactor share. It is a separate struct, so that it can be borrowed together with a slot.
+pub(super) struct LoopState {
+    pub(super) events: Vec<Event>,
+    pub(super) encoder: Encoder,
+    pub(super) ids: MessageIds,
+    pub(super) pool: BufferPool,
+    pub(super) scratch: Vec<u8>,
+    pub(super) unmasked: Vec<u8>,
+    pub(super) tls_buf: Vec<u8>,
+    /// Number of TLS handshake steps that the reactor may still do in this round.
+    pub(super) handshake_budget: u32,
+    /// Connections whose next TLS handshake step was postponed to a later round.
+    pub(super) deferred_handshakes: VecDeque<SlotKey>,
+    /// Connections that wait for [`Command::Resume`]: see [`Conn::awaits_resume`].
+    pub(super) blocked_conns: Vec<SlotKey>,
+    /// Start of this round. Unit: monotonic ms.
+    pub(super) now_ms: u64,
+    /// Start of this round, for latency metrics. Unit: monotonic µs.
+    pub(super) now_us: u64,
+    /// The gateway is stopping: no more SENDs are passed to workers.
+    pub(super) quiesced: bool,
+}
+
+impl Reactor {
+    pub(super) fn new(driver: Box<dyn Driver>, wiring: Wiring, listeners: Vec<(Transport, TcpListener)>, deps: ReactorDeps) -> Self {
+        let (now_ms, sendack_latency) = (monotonic_ms(), deps.metrics.sendack_seconds.local());
+        let listeners = listeners.into_iter().map(|(transport, socket)| Listener { transport, socket, armed: false }).collect();
+        let state = LoopState {
+            events: Vec::new(),
+            encoder: Encoder::default(),
+            ids: MessageIds::new(deps.ids.clone()),
+            pool: BufferPool::default(),
+            scratch: Vec::new(),
+            unmasked: Vec::new(),
+            tls_buf: Vec::new(),
+            handshake_budget: HANDSHAKES_PER_ROUND,
+            deferred_handshakes: VecDeque::new(),
+            blocked_conns: Vec::new(),
+            now_ms,
+            now_us: 0,
+            quiesced: false,
+        };
+        Self {
+            driver,
+            deps,
+            listeners,
+            accepting: false,
+            stop_accept_pending: false,
+            freeze_request: None,
+            hub_due_ms: None,
+            draining: false,
+            next_evict_scan_ms: 0,
+            next_target: 0,
+            slots: Slab::new(),
+            generation: 0,
+            next_conn: 0,
+            wheel: TimerWheel::new(now_ms),
+            dirty_slots: Vec::new(),
+            state,
+            sendack_latency,
+            cancelled_sends: None,
+            wiring,
+        }
+    }
+
+    /// Runs until drained, or until the driver fails.
+    pub(super) fn run(mut self) {
+        let index = self.wiring.index;
+        match self.run_rounds() {
+            Ok(()) => self.state.events.push(Event::Drained(index)),
+            Err(err) => {
+                tracing::error!(reactor = index, %err, "reactor failed");
+                self.state.events.push(Event::Failed(index, err.to_string()));
+            }
+        }
+        self.flush_events();
+        self.wiring.ended.store(true, Ordering::Release);
+    }
+
+    fn run_rounds(&mut self) -> io::Result<()> {
+        let (mut completions, mut expired) = (Vec::new(), Vec::new());
+        let (mut messages, mut commands) = (Vec::new(), Vec::new());
+        self.driver.arm_wakeup(self.wiring.wake_fd.as_fd(), IoOp::Wake.token())?;
+        loop {
+            let can_sleep = self.wiring.mailbox.prepare_sleep() && self.state.deferred_handshakes.is_empty() && self.dirty_slots.is_empty();
+            let timeout = if can_sleep { self.time_to_next_timer() } else { Some(Duration::ZERO) };
+            self.poll(timeout, &mut completions)?;
+            self.wiring.mailbox.mark_awake();
+            self.begin_round(timeout);
+            self.state.ids.begin_round();
+            self.deps.metrics.rounds.inc();
+            self.run_deferred_handshakes();
+            for completion in completions.drain(..) {
+                self.on_completion(completion)?;
+            }
+            self.wiring.mailbox.take_all(&mut messages);
+            self.call_hub(&mut messages, &mut commands);
+            for command in commands.drain(..) {
+                self.on_command(command)?;
+            }
+            if let Some(request) = self.freeze_request.take() {
+                self.freeze(&request)?;
+            }
+            self.wheel.expire(self.state.now_ms, &mut expired);
+            for key in expired.drain(..) {
+                self.on_timer(key)?;
+            }
+            self.update_dirty_slots()?;
+            self.flush_events();
+            self.sendack_latency.flush();
+            if self.draining && self.slots.is_empty() && self.listeners.iter().all(|l| !l.armed) {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Reads the clock. If the process or machine was paused, the time since the last round does not count towards the timeouts of
+    /// connections, because the gateway could not hear its clients. `timeout`: the timeout of the wait that has just ended.
+    fn begin_round(&mut self, timeout: Option<Duration>) {
+        self.state.now_us = monotonic_us();
+        let last_ms = std::mem::replace(&mut self.state.now_ms, self.state.now_us / 1000);
+        let gap_ms = self.state.now_ms.saturating_sub(last_ms);
+        if timeout.is_some_and(|timeout| u128::from(gap_ms) > timeout.as_millis() + u128::from(PROCESS_PAUSE_MS_MIN)) {
+            tracing::info!(reactor = self.wiring.index, gap_ms, "reactor was paused, timeouts of clients are extended");
+            for (_, slot) in &mut self.slots {
+                slot.conn.extend_deadlines(gap_ms);
+                if let Some(sending) = &mut slot.sending {
+                    sending.last_progress_ms += gap_ms;
+                }
+            }
+        }
+    }
+
+    /// Passes events and the content of the mailbox to the hub. The hub returns commands for this reactor.
+    pub(super) fn call_hub(&mut self, messages: &mut Vec<MailboxMessage>, commands: &mut Vec<Command>) {
+        let (now_ms, events) = (self.state.now_ms, &mut self.state.events);
+        if !events.is_empty() || !messages.is_empty() || self.hub_due_ms.is_some_and(|due_ms| due_ms <= now_ms) {
+            self.hub_due_ms = self.deps.hub.run_round(self.wiring.index, now_ms, events, messages, commands);
+        }
+    }
+
+    /// Passes the events to the hub that occurred after the round's [`Reactor::call_hub`]. The resulting commands are carried out in the next round.
+    pub(super) fn flush_events(&mut self) {
+        if !self.state.events.is_empty() {
+            let mut commands = Vec::new();
+            self.call_hub(&mut Vec::new(), &mut commands);
+            self.wiring.mailbox.post_all(commands);
+        }
+    }
+
+    /// Submits the queued requests and collects completions. Waits at most `timeout` for the first completion.
+    pub(super) fn poll(&mut self, timeout: Option<Duration>, completions: &mut Vec<Completion>) -> io::Result<()> {
+        let (slots, listeners) = (&self.slots, &self.listeners);
+        self.driver.submit_and_wait(timeout, &|token| socket_for_token(slots, listeners, token), completions)
+    }
+
+    /// Time until the next timer expires or the hub must be called; `None`: no deadline is set.
+    fn time_to_next_timer(&self) -> Option<Duration> {
+        self.wheel
+            .next_due_ms()
+            .into_iter()
+            .chain(self.hub_due_ms)
+            .min()
+            .map(|due_ms| Duration::from_millis(due_ms.saturating_sub(monotonic_ms())))
+    }
+
+    pub(super) fn on_completion(&mut self, completion: Completion) -> io::Result<()> {
+        match IoOp::from_token(completion.token) {
+            IoOp::Accept(listener) => self.on_accept(listener, completion),
+            IoOp::Receive(key) => {
+                self.on_receive(key, &completion);
+                if let Some(buffer) = completion.buffer {
+                    self.driver.recycle_buffer(buffer);
+                }
+                Ok(())
+            }
+            IoOp::Send(key) => {
+                self.on_sent(key, completion.result);
+                Ok(())
+            }
+            IoOp::Wake => {
+                self.driver.on_wakeup();
+                self.driver.arm_wakeup(self.wiring.wake_fd.as_fd(), IoOp::Wake.token())
+            }
+            IoOp::Cancel => Ok(()),
+        }
+    }
+
+    pub(super) fn with_slot(&mut self, index: usize, f: impl FnOnce(&mut Conn, &mut ConnContext<'_>) -> Result<(), CloseRequest>) -> bool {
+        let Some(slot) = self.slots.get_mut(index).filter(|slot| slot.closing.is_none()) else { return false };
+        run_guarded(slot, &mut self.state, &self.deps, f);
+        self.mark_dirty(index);
+        true
+    }
+
+    /// Marks a slot as changed, so that its I/O is updated at the end of the round. Starts to close its connection if that was requested.
+    pub(super) fn mark_dirty(&mut self, index: usize) {
+        let Some(slot) = self.slots.get_mut(index) else { return };
+        if !slot.dirty {
+            slot.dirty = true;
+            self.dirty_slots.push(index);
+        }
+        let Some(mut closing) = slot.closing else { return };
+        if slot.conn.stage != Stage::Ended {
+            let close_deadline_ms = self.state.now_ms + self.deps.settings.handshake_timeout_ms;
+            if closing.request.reason.is_graceful() {
+                if slot.conn.is_ws {
+                    ws::write_close(&mut slot.out, closing.request.reason == CloseReason::Stopping);
+                }
+                let sends_close_notify = slot.conn.tls.as_mut().is_some_and(|tls| tls.request_close_notify());
+                closing.request.flush |= slot.conn.is_ws || sends_close_notify;
+                slot.closing = Some(closing);
+            }
+            if slot.is_logged_in {
+                self.deps.shared.dec_clients();
+            } else if !slot.conn.is_registered() {
+                self.deps.shared.dec_pre_login_conns();
+            }
+            slot.conn.mark_ended(close_deadline_ms);
+            if !closing.request.flush {
+                self.state.pool.put(std::mem::take(&mut slot.out));
+            }
+            let needs_timer = closing.request.flush || slot.conn.parked.is_some();
+            if needs_timer {
+                self.insert_timer(index, close_deadline_ms);
+            }
+        }
+        self.report_closed(index);
+    }
+
+    /// Reports the end of a connection to the hub, as soon as all its held-back SENDs are passed on. The socket may stay open for some more seconds.
+    fn report_closed(&mut self, index: usize) {
+        let Some(slot) = self.slots.get_mut(index).filter(|slot| slot.conn.is_registered()) else { return };
+        if self.state.quiesced {
+            slot.conn.parked = None;
+        }
+        if slot.conn.parked.is_some() {
+            run_guarded(slot, &mut self.state, &self.deps, |conn, cx| {
+                // Ignore an unreadable frame, because the connection has ended already.
+                conn.unpark(cx).ok();
+                Ok(())
+            });
+        }
+        if slot.conn.parked.is_none() {
+            slot.conn.registration = Registration::Unregistered;
+            let reason = slot.closing.map_or(CloseReason::PeerClosed, |closing| closing.request.reason);
+            self.state.events.push(Event::Closed(slot.conn.location, reason));
+        }
+    }
+
+    pub(super) fn close_conn(&mut self, index: usize, close: CloseRequest) {
+        if let Some(slot) = self.slots.get_mut(index) {
+            request_close(slot, close);
+        }
+        self.mark_dirty(index);
+    }
+
+    fn on_timer(&mut self, key: u64) -> io::Result<()> {
+        if key == ACCEPT_TIMER {
+            return if self.accepting { self.arm_accepts() } else { Ok(()) };
+        }
+        let key = SlotKey::unpack(key);
+        let index = key.slot as usize;
+        let Some(slot) = self.slots.get_mut(index).filter(|s| s.generation == key.generation) else { return Ok(()) };
+        slot.timer_count -= 1;
+        let stall_timer_fired = slot.stall_timer_ms > 0 && slot.stall_timer_ms <= self.state.now_ms;
+        if stall_timer_fired {
+            slot.stall_timer_ms = 0;
+        }
+        // A short pause can make the timer fire before the input is read. So ask the socket before a client is closed as idle.
+        let has_unread_input = slot.conn.is_idle(self.state.now_ms, &self.deps.settings)
+            && rustix::io::ioctl_fionread(&slot.socket).is_ok_and(|bytes| bytes > 0);
+        let is_reading = slot.receive == ReceiveState::Armed && !has_unread_input;
+        let mut next_due_ms = None;
+        let (state, deps) = (&mut self.state, &self.deps);
+        run_guarded(slot, state, deps, |conn, cx| {
+            next_due_ms = Some(conn.on_timer(is_reading, cx)?);
+            Ok(())
+        });
+        // Insert the next timer if none is pending; a pending one would fire in time. Also insert it while the timer for a stalled send is pending,
+        // because that may be the only one.
+        let next_timer = next_due_ms.filter(|_| slot.timer_count == 0 || slot.stall_timer_ms > 0);
+        if stall_timer_fired {
+            self.on_stall_timer(index);
+        }
+        self.mark_dirty(index);
+        if let Some(due_ms) = next_timer {
+            self.insert_timer(index, due_ms);
+        }
+        Ok(())
+    }
+
+    pub(super) fn insert_timer(&mut self, index: usize, due_ms: u64) {
+        if let Some(slot) = self.slots.get_mut(index) {
+            slot.timer_count += 1;
+            let key = SlotKey { slot: slot.conn.location.slot, generation: slot.generation };
+            self.wheel.insert(due_ms, key.pack());
+        }
+    }
+}
+
+/// Returns the socket of the request with this token; `None`: it is closed.
+fn socket_for_token<'a>(slots: &'a Slab<Slot>, listeners: &'a [Listener], token: u64) -> Option<BorrowedFd<'a>> {
+    match IoOp::from_token(token) {
+        IoOp::Accept(listener) => listeners.get(listener).map(|l| l.socket.as_fd()),
+        IoOp::Receive(key) | IoOp::Send(key) => {
+            slots.get(key.slot as usize).filter(|s| s.generation == key.generation).map(|s| s.socket.as_fd())
+        }
+        IoOp::Wake | IoOp::Cancel => None,
+    }
+}
+
+/// Runs `f` on the connection of a slot. Panics are caught.
+pub(super) fn run_guarded(
+    slot: &mut Slot,
+    state: &mut LoopState,
+    deps: &ReactorDeps,
+    f: impl FnOnce(&mut Conn, &mut ConnContext<'_>) -> Result<(), CloseRequest>,
+) {
+    if slot.out.capacity() == 0 {
+        slot.out = state.pool.get();
+    }
+    let was_blocked = slot.conn.awaits_resume;
+    let was_deferred = slot.conn.handshake_deferred;
+    let conn = &mut slot.conn;
+    let mut cx = ConnContext {
+        out: &mut slot.out,
+        events: &mut state.events,
+        encoder: &mut state.encoder,
+        ids: &mut state.ids,
+        settings: &deps.settings,
+        shared: &deps.shared,
+        metrics: &deps.metrics,
+        scratch: &mut state.scratch,
+        unmasked: &mut state.unmasked,
+        tls_buf: &mut state.tls_buf,
+        tls_configs: deps.tls_configs.as_ref(),
+        handshake_budget: &mut state.handshake_budget,
+        now_ms: state.now_ms,
+        now_us: state.now_us,
+        quiesced: state.quiesced,
+    };
+    let result = wk_lifecycle::catch_panic(|| f(conn, &mut cx));
+    if slot.out.is_empty() {
+        state.pool.put(std::mem::take(&mut slot.out));
+    }
+    if slot.conn.awaits_resume && !was_blocked {
+        state.blocked_conns.push(SlotKey { slot: slot.conn.location.slot, generation: slot.generation });
+    }
+    if slot.conn.handshake_deferred && !was_deferred {
+        state.deferred_handshakes.push_back(SlotKey { slot: slot.conn.location.slot, generation: slot.generation });
+    }
+    match result {
+        Ok(Ok(())) => {}
+        Ok(Err(close)) => request_close(slot, close),
+        Err(_) => request_close(slot, CloseRequest::immediate(CloseReason::Panicked)),
+    }
+}
+
+/// Requests that a connection is closed. If it is already closing, the first reason is kept, but `request` can cancel the flush.
+pub(super) fn request_close(slot: &mut Slot, request: CloseRequest) {
+    match &mut slot.closing {
+        Some(closing) => closing.request.flush &= request.flush,
+        None => slot.closing = Some(CloseState { request, half_closed: false, cancelled: false }),
+    }
+}

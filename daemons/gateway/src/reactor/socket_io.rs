@@ -1,0 +1,334 @@
+//! Socket I/O of a reactor: handles completed receives and sends, and submits new ones at the end of each round of the loop.
+
+use std::io;
+use std::num::NonZeroUsize;
+use std::os::fd::AsFd;
+use std::sync::Arc;
+
+use super::conn::CloseRequest;
+use super::event_loop::{Reactor, request_close, run_guarded};
+use super::slot::{CloseState, IoOp, ReceiveState, SendOutcome, SendProgress, Slot, SlotKey};
+use super::sys::Completion;
+use crate::limits::{
+    HANDSHAKES_PER_ROUND, INPUT_EVICT_THRESHOLD_BYTES, INPUT_TOTAL_BYTES_MAX, OUTPUT_EVICT_GRACE_MS, OUTPUT_EVICT_RETRY_MS,
+    OUTPUT_EVICT_THRESHOLD_BYTES,
+};
+use crate::messages::CloseReason;
+
+impl Reactor {
+    pub(super) fn on_receive(&mut self, key: SlotKey, completion: &Completion) {
+        let index = key.slot as usize;
+        let Some(slot) = self.slots.get_mut(index).filter(|s| s.generation == key.generation) else { return };
+        if !completion.more {
+            slot.receive = ReceiveState::Idle;
+        }
+        let is_closing = slot.closing.is_some();
+        match usize::try_from(completion.result) {
+            Ok(0) => on_eof(slot),
+            Ok(len) => {
+                self.deps.metrics.bytes_in.inc_by(len as u64);
+                let bytes = completion.buffer.map_or(&[][..], |buffer| self.driver.received_bytes(buffer, len));
+                if !is_closing {
+                    let (state, deps) = (&mut self.state, &self.deps);
+                    run_guarded(slot, state, deps, |conn, cx| conn.on_bytes(bytes, cx));
+                }
+            }
+            Err(_) => match -completion.result {
+                libc::ENOBUFS => self.deps.metrics.buffers_exhausted.inc(),
+                libc::ECANCELED | libc::EINTR | libc::EAGAIN => {}
+                _ => request_close(slot, CloseRequest::immediate(CloseReason::PeerClosed)),
+            },
+        }
+        self.mark_dirty(index);
+    }
+
+    pub(super) fn on_sent(&mut self, key: SlotKey, result: i32) {
+        let index = key.slot as usize;
+        let bytes = self.driver.take_send_buffer(index);
+        let Some(slot) = self.slots.get_mut(index).filter(|s| s.generation == key.generation) else {
+            return self.state.pool.put(bytes);
+        };
+        let Some(sending) = slot.sending.take() else { return self.state.pool.put(bytes) };
+        let outcome = sending.on_result(result, self.state.now_ms);
+        if let SendOutcome::Done | SendOutcome::Partial(_) = outcome {
+            self.deps.metrics.bytes_out.inc_by(u64::try_from(result).unwrap_or(0));
+        }
+        match outcome {
+            SendOutcome::Partial(rest) if slot.closing.is_none_or(|e| !e.cancelled) => {
+                if let Some(cancelled_sends) = &mut self.cancelled_sends {
+                    slot.sending = Some(rest);
+                    cancelled_sends.insert(index, bytes);
+                    return;
+                }
+                match self.driver.send(slot.socket.as_fd(), index, bytes, rest.offset, IoOp::Send(key).token()) {
+                    Ok(()) => slot.sending = Some(rest),
+                    Err(_) => request_close(slot, CloseRequest::immediate(CloseReason::PeerClosed)),
+                }
+            }
+            SendOutcome::Done | SendOutcome::Partial(_) => self.state.pool.put(bytes),
+            SendOutcome::Failed => {
+                self.state.pool.put(bytes);
+                request_close(slot, CloseRequest::immediate(CloseReason::PeerClosed));
+            }
+        }
+        self.mark_dirty(index);
+    }
+
+    /// Continues the TLS handshakes that were postponed in earlier rounds. They have priority over new handshakes.
+    pub(super) fn run_deferred_handshakes(&mut self) {
+        self.state.handshake_budget = HANDSHAKES_PER_ROUND;
+        for _ in 0..HANDSHAKES_PER_ROUND {
+            let Some(key) = self.state.deferred_handshakes.pop_front() else { return };
+            let index = key.slot as usize;
+            if self.slots.get(index).is_some_and(|slot| slot.generation == key.generation) {
+                self.with_slot(index, |conn, cx| conn.on_tls_bytes(&[], cx));
+            }
+        }
+    }
+
+    pub(super) fn update_dirty_slots(&mut self) -> io::Result<()> {
+        let mut dirty_slots = std::mem::take(&mut self.dirty_slots);
+        for index in dirty_slots.drain(..) {
+            if let Some(slot) = self.slots.get_mut(index) {
+                slot.dirty = false;
+                self.update_slot_io(index)?;
+            }
+        }
+        if self.dirty_slots.is_empty() {
+            self.dirty_slots = dirty_slots;
+        }
+        Ok(())
+    }
+
+    /// Starts or cancels the sends and receives of a slot, as its connection needs. Removes the slot when the connection has ended.
+    fn update_slot_io(&mut self, index: usize) -> io::Result<()> {
+        self.enforce_output_limits(index);
+        self.enforce_input_limit(index);
+        let Some(slot) = self.slots.get_mut(index) else { return Ok(()) };
+        let key = SlotKey { slot: slot.conn.location.slot, generation: slot.generation };
+        let Some(mut closing) = slot.closing else {
+            self.start_send(index)?;
+            return self.adjust_receive(index, key);
+        };
+        if closing.request.flush && !closing.half_closed {
+            self.start_send(index)?;
+            let Some(slot) = self.slots.get_mut(index) else { return Ok(()) };
+            if slot.unsent_bytes() > 0 {
+                return self.adjust_receive(index, key);
+            }
+            // Closing a socket with unread input would reset the connection and lose the last bytes. So half-close it first, then discard input up to
+            // the end of the stream.
+            let half_closed = !slot.eof && socket2::SockRef::from(&slot.socket).shutdown(std::net::Shutdown::Write).is_ok();
+            closing.half_closed = half_closed;
+            closing.request.flush = half_closed;
+            slot.conn.close_deadline_ms = self.state.now_ms + self.deps.settings.linger_ms;
+            slot.closing = Some(closing);
+            let close_deadline_ms = slot.conn.close_deadline_ms;
+            if half_closed {
+                self.insert_timer(index, close_deadline_ms);
+                return self.adjust_receive(index, key);
+            }
+        }
+        if closing.request.flush {
+            return self.adjust_receive(index, key);
+        }
+        let Some(slot) = self.slots.get_mut(index) else { return Ok(()) };
+        if slot.can_close() {
+            self.remove(index);
+            return Ok(());
+        }
+        if !closing.cancelled {
+            let key = SlotKey { slot: slot.conn.location.slot, generation: slot.generation };
+            let receive_target = (slot.receive == ReceiveState::Armed).then_some(IoOp::Receive(key));
+            for io_op in receive_target.into_iter().chain(slot.sending.map(|_| IoOp::Send(key))) {
+                self.driver.cancel(slot.socket.as_fd(), io_op.token(), IoOp::Cancel.token())?;
+            }
+            slot.closing = Some(CloseState { cancelled: true, ..closing });
+        }
+        Ok(())
+    }
+
+    /// Updates the count of unsent output in the process. Closes connections if an output limit is exceeded.
+    pub(super) fn enforce_output_limits(&mut self, index: usize) {
+        let Some(slot) = self.slots.get_mut(index) else { return };
+        let (settings, budget) = (&self.deps.settings, &self.deps.shared.output_budget);
+        // If the connection is closed without a flush, its memory is freed in this round, so do not count it.
+        let reserved = if slot.closing.is_some_and(|closing| !closing.request.flush) { 0 } else { slot.output_capacity() };
+        if reserved > slot.accounted_output_bytes {
+            budget.add(reserved - slot.accounted_output_bytes);
+        } else {
+            budget.sub(slot.accounted_output_bytes - reserved);
+        }
+        slot.accounted_output_bytes = reserved;
+        let output_budget = slot.unsent_bytes();
+        if slot.closing.is_some() {
+            return;
+        }
+        if output_budget > settings.output_bytes_max {
+            self.close_conn(index, CloseRequest::immediate(CloseReason::OutputFull));
+        } else if output_budget > OUTPUT_EVICT_THRESHOLD_BYTES && budget.get() > settings.output_total_bytes_max {
+            self.evict_slow_readers(index);
+        }
+    }
+
+    /// Closes connections until the total output is within its limit, starting with the client that has not read for longest. Clients that are still
+    /// reading are closed only above twice the limit. Their output will be sent soon, and the clients that cause the problem may belong to another
+    /// reactor.
+    fn evict_slow_readers(&mut self, index: usize) {
+        let (now_ms, max) = (self.state.now_ms, self.deps.settings.output_total_bytes_max);
+        let shared = Arc::clone(&self.deps.shared);
+        let over_hard_limit = || shared.output_budget.get() > max.saturating_mul(2);
+        if now_ms < self.next_evict_scan_ms && !over_hard_limit() {
+            return;
+        }
+        let stalled_before_ms = if over_hard_limit() { now_ms } else { now_ms.saturating_sub(OUTPUT_EVICT_GRACE_MS) };
+        let candidates = self.slots_by_idle_time(|slot| {
+            let sending = slot.sending.filter(|sending| sending.last_progress_ms <= stalled_before_ms)?;
+            (slot.unsent_bytes() > OUTPUT_EVICT_THRESHOLD_BYTES).then_some(sending.last_progress_ms)
+        });
+        if candidates.is_empty() {
+            self.next_evict_scan_ms = now_ms + OUTPUT_EVICT_RETRY_MS;
+        }
+        for candidates in candidates {
+            if shared.output_budget.get() <= max {
+                return;
+            }
+            self.evict(candidates, CloseReason::OutputBudget);
+        }
+        if over_hard_limit() {
+            self.evict(index, CloseReason::OutputBudget);
+        }
+    }
+
+    /// Updates the count of buffered input in the process. If it exceeds the limit, closes connections with much buffered input, starting with the
+    /// one that has been idle for longest.
+    fn enforce_input_limit(&mut self, index: usize) {
+        let Some(slot) = self.slots.get_mut(index) else { return };
+        let (buffered, budget) = (slot.conn.buffered_input_bytes(), &self.deps.shared.input_budget);
+        let accounted = usize::try_from(slot.accounted_input_bytes).unwrap_or(usize::MAX);
+        if buffered == accounted {
+            return;
+        }
+        slot.accounted_input_bytes = u32::try_from(buffered).unwrap_or(u32::MAX);
+        if buffered < accounted {
+            return budget.sub(accounted - buffered);
+        }
+        budget.add(buffered - accounted);
+        if slot.closing.is_some() || buffered <= INPUT_EVICT_THRESHOLD_BYTES || budget.get() <= INPUT_TOTAL_BYTES_MAX {
+            return;
+        }
+        let candidates = self.slots_by_idle_time(|slot| {
+            (slot.conn.buffered_input_bytes() > INPUT_EVICT_THRESHOLD_BYTES).then_some(slot.conn.last_active_ms)
+        });
+        for candidates in candidates {
+            if self.deps.shared.input_budget.get() <= INPUT_TOTAL_BYTES_MAX {
+                return;
+            }
+            self.evict(candidates, CloseReason::InputBudget);
+        }
+    }
+
+    /// Returns the slots of the open connections for which `since_ms` returns a time, earliest time first.
+    fn slots_by_idle_time(&self, since_ms: impl Fn(&Slot) -> Option<u64>) -> Vec<usize> {
+        let open = self.slots.iter().filter(|(_, slot)| slot.closing.is_none());
+        let mut candidates: Vec<(u64, usize)> = open.filter_map(|(index, slot)| Some((since_ms(slot)?, index))).collect();
+        candidates.sort_unstable();
+        candidates.into_iter().map(|(_, index)| index).collect()
+    }
+
+    fn evict(&mut self, index: usize, reason: CloseReason) {
+        self.close_conn(index, CloseRequest::immediate(reason));
+        self.enforce_output_limits(index);
+        self.enforce_input_limit(index);
+    }
+
+    /// Starts to send the output. If a send is already in flight, the output waits for its completion.
+    pub(super) fn start_send(&mut self, index: usize) -> io::Result<()> {
+        let Some(slot) = self.slots.get_mut(index).filter(|s| s.wants_send()) else { return Ok(()) };
+        if slot.sending.is_some() {
+            self.arm_stall_timer(index);
+            return Ok(());
+        }
+        let key = SlotKey { slot: slot.conn.location.slot, generation: slot.generation };
+        let Some(bytes) = slot.take_output(&mut self.state.pool) else {
+            self.close_conn(index, CloseRequest::immediate(CloseReason::TlsError));
+            return Ok(());
+        };
+        let capacity = NonZeroUsize::new(bytes.capacity()).unwrap_or(NonZeroUsize::MIN);
+        slot.sending = Some(SendProgress { len: bytes.len(), offset: 0, capacity, last_progress_ms: self.state.now_ms });
+        self.deps.metrics.socket_sends.inc();
+        self.driver.send(slot.socket.as_fd(), index, bytes, 0, IoOp::Send(key).token())
+    }
+
+    /// Starts a timer that detects a client that has stopped reading. Used when output is queued behind a send in flight. A slot has at most one such
+    /// timer.
+    fn arm_stall_timer(&mut self, index: usize) {
+        let stall_timeout_ms = self.deps.settings.stall_timeout_ms;
+        let Some(slot) = self.slots.get_mut(index).filter(|s| s.stall_timer_ms == 0) else { return };
+        if let Some(due_ms) = slot.stall_deadline_ms(stall_timeout_ms) {
+            slot.stall_timer_ms = due_ms;
+            self.insert_timer(index, due_ms);
+        }
+    }
+
+    /// Handles the timer of [`Reactor::arm_stall_timer`].
+    pub(super) fn on_stall_timer(&mut self, index: usize) {
+        let (now_ms, stall_timeout_ms) = (self.state.now_ms, self.deps.settings.stall_timeout_ms);
+        match self.slots.get(index).and_then(|slot| slot.stall_deadline_ms(stall_timeout_ms)) {
+            Some(due_ms) if due_ms <= now_ms => self.close_conn(index, CloseRequest::immediate(CloseReason::OutputStalled)),
+            Some(_) => self.arm_stall_timer(index),
+            None => {}
+        }
+    }
+
+    /// Starts or cancels the receive request, depending on whether the connection wants more input.
+    fn adjust_receive(&mut self, index: usize, key: SlotKey) -> io::Result<()> {
+        let Some(slot) = self.slots.get_mut(index).filter(|slot| !slot.eof) else { return Ok(()) };
+        let token = IoOp::Receive(key).token();
+        match (slot.receive, slot.conn.wants_read(&self.deps.settings)) {
+            (ReceiveState::Idle, true) => {
+                self.driver.receive(slot.socket.as_fd(), token)?;
+                slot.receive = ReceiveState::Armed;
+            }
+            (ReceiveState::Armed, false) => {
+                self.deps.metrics.reads_paused.inc();
+                self.driver.cancel(slot.socket.as_fd(), token, IoOp::Cancel.token())?;
+                slot.receive = ReceiveState::Cancelled;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Closes the socket and drops the connection, after its last request has completed.
+    fn remove(&mut self, index: usize) {
+        let slot = self.slots.remove(index);
+        debug_assert!(slot.can_close(), "a socket with requests under way stays open");
+        self.deps.shared.output_budget.sub(slot.accounted_output_bytes);
+        self.deps.shared.input_budget.sub(usize::try_from(slot.accounted_input_bytes).unwrap_or(0));
+        self.wiring.address_limiter.release(slot.address);
+        self.state.pool.put(slot.out);
+        let reason = slot.closing.map_or(CloseReason::PeerClosed, |e| e.request.reason);
+        self.deps.metrics.closed.at(reason.index()).inc();
+        self.deps.metrics.conns.dec();
+        debug_assert!(!slot.conn.is_registered(), "its end was told when it began");
+    }
+}
+
+/// Handles the end of the client's stream. Pending output is still sent, within a time limit. Then the socket is closed at once, because no more
+/// input can arrive.
+fn on_eof(slot: &mut Slot) {
+    slot.eof = true;
+    let has_unsent_output = match slot.closing {
+        Some(closing) => !closing.half_closed,
+        None => slot.unsent_bytes() > 0,
+    };
+    request_close(
+        slot,
+        if has_unsent_output {
+            CloseRequest::after_flush(CloseReason::PeerClosed)
+        } else {
+            CloseRequest::immediate(CloseReason::PeerClosed)
+        },
+    );
+}

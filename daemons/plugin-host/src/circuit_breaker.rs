@@ -1,0 +1,101 @@
+//! Circuit breaker: if half of the recent calls to a plugin have failed, it is not called for a while. No I/O.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// Number of recent calls over which the failure rate is measured.
+const WINDOW_CALLS: u32 = 20;
+/// Minimum number of calls before the breaker can open.
+const CALLS_MIN: u32 = 10;
+/// First cooldown. It doubles after each failed trial call, up to [`COOLDOWN_MAX`].
+const COOLDOWN_MIN: Duration = Duration::from_secs(5);
+/// Longest cooldown.
+const COOLDOWN_MAX: Duration = Duration::from_secs(60);
+
+/// Circuit breaker of one plugin.
+#[derive(Debug, Default)]
+pub(crate) struct CircuitBreaker {
+    /// Results of the recent calls as bits, the newest in the lowest bit. 1: failed.
+    failure_bits: u32,
+    /// Number of results in `failure_bits`.
+    calls: u32,
+    cooldown: Option<Cooldown>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Cooldown {
+    until: Instant,
+    duration: Duration,
+    /// True while a trial call is in flight. Its result decides whether the cooldown ends.
+    trial_in_flight: bool,
+}
+
+impl CircuitBreaker {
+    /// True when the plugin may be called now. After a cooldown only one trial call is allowed, until its result is known.
+    pub(crate) fn try_admit(&mut self, now: Instant) -> bool {
+        match &mut self.cooldown {
+            None => true,
+            Some(cooldown) if cooldown.trial_in_flight || now < cooldown.until => false,
+            Some(cooldown) => {
+                cooldown.trial_in_flight = true;
+                true
+            }
+        }
+    }
+
+    /// Records the result of a call.
+    pub(crate) fn record(&mut self, failed: bool, now: Instant) {
+        self.failure_bits = (self.failure_bits << 1 | u32::from(failed)) & ((1 << WINDOW_CALLS) - 1);
+        self.calls = (self.calls + 1).min(WINDOW_CALLS);
+        match &mut self.cooldown {
+            Some(cooldown) if cooldown.trial_in_flight && failed => {
+                let duration = (cooldown.duration * 2).min(COOLDOWN_MAX);
+                *cooldown = Cooldown { until: now + duration, duration, trial_in_flight: false };
+            }
+            Some(cooldown) if cooldown.trial_in_flight => *self = Self::default(),
+            // This call began before the cooldown, so its result does not matter.
+            Some(_) => {}
+            None if self.calls >= CALLS_MIN && self.failure_bits.count_ones() * 2 >= self.calls => {
+                self.cooldown = Some(Cooldown { until: now + COOLDOWN_MIN, duration: COOLDOWN_MIN, trial_in_flight: false });
+            }
+            None => {}
+        }
+    }
+
+    /// True while the breaker is open, which means that calls to the plugin are paused.
+    pub(crate) fn is_open(&self) -> bool {
+        self.cooldown.is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn opens_at_half_failures_and_closes_after_good_trial() {
+        let (mut breaker, now) = (CircuitBreaker::default(), Instant::now());
+        for _ in 0..9 {
+            breaker.record(true, now);
+        }
+        assert!(breaker.try_admit(now), "too few to judge");
+        breaker.record(false, now);
+        assert!(!breaker.try_admit(now) && breaker.is_open());
+        let later = now + COOLDOWN_MIN;
+        assert!(breaker.try_admit(later) && !breaker.try_admit(later), "one trial");
+        breaker.record(true, later);
+        assert!(!breaker.try_admit(later + COOLDOWN_MIN) && breaker.try_admit(later + 2 * COOLDOWN_MIN));
+        breaker.record(false, later + 2 * COOLDOWN_MIN);
+        assert!(breaker.try_admit(later + 2 * COOLDOWN_MIN) && !breaker.is_open());
+    }
+
+    #[test]
+    fn stays_closed_below_failure_threshold() {
+        let (mut breaker, now) = (CircuitBreaker::default(), Instant::now());
+        for call in 0..100 {
+            breaker.record(call % 5 > 2, now);
+        }
+        assert!(breaker.try_admit(now));
+    }
+}

@@ -1,0 +1,304 @@
+//! Keeps the list of all programs in the plugin folder, and starts, stops, installs and removes them for the host and for operators.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+use rustix::process::{Signal, pidfd_send_signal};
+use tokio::fs;
+use tokio::time::{sleep, timeout};
+use tokio_util::task::TaskTracker;
+use tonic::Status;
+use wk_proto::plugin::v1 as pb;
+
+use super::install::{ProgramSource, install};
+use super::program::{DesiredState, Program};
+use super::runner::{ProgramRunner, ProgramsConfig};
+use super::scanner::{FileChange, FileMeta};
+use super::watcher::watch_folder;
+use super::{Programs, proc, scanner};
+use crate::host::Host;
+use crate::limits::{RESTART_TIMEOUT, SIGTERM_TIMEOUT};
+
+#[derive(Debug)]
+pub(crate) struct ProgramManager {
+    config: ProgramsConfig,
+    /// Programs by file name. Locked only briefly.
+    programs: Mutex<BTreeMap<String, Arc<Program>>>,
+    /// Programs of `plugin.install` that could not be downloaded, by file name, with the reason.
+    download_errors: Mutex<BTreeMap<String, String>>,
+    /// One task for each program.
+    tasks: TaskTracker,
+    /// Set when programs may run.
+    host: OnceLock<Host>,
+}
+
+impl ProgramManager {
+    pub(crate) fn new(config: ProgramsConfig) -> Self {
+        Self { config, programs: Mutex::default(), download_errors: Mutex::default(), tasks: TaskTracker::new(), host: OnceLock::new() }
+    }
+
+    /// Downloads missing programs from `urls`, and runs all programs in the folder. With `keep_watching` it also runs programs that are added later.
+    /// Never returns.
+    pub(crate) async fn run(self: &Arc<Self>, host: Host, socket: String, keep_watching: bool, urls: &[String]) {
+        if let Err(err) = fs::create_dir_all(&self.config.programs_dir).await {
+            tracing::error!(folder = %self.config.programs_dir.display(), %err, "the folder of plugins cannot be made");
+        }
+        let runner = Arc::new(ProgramRunner { config: self.config.clone(), host: host.clone(), socket });
+        self.host.set(host).ok();
+        let watch = watch_folder(&self.config.programs_dir, keep_watching, |change| self.apply_change(&runner, change));
+        tokio::join!(watch, self.download_missing(urls));
+        std::future::pending().await
+    }
+
+    /// Ends all plugins in parallel and waits for them.
+    pub(crate) async fn stop_all(&self) {
+        for program in self.programs.lock().values() {
+            program.desired.send_modify(|desired| desired.file_meta = None);
+        }
+        self.tasks.close();
+        self.tasks.wait().await;
+    }
+
+    fn apply_change(self: &Arc<Self>, runner: &Arc<ProgramRunner>, change: FileChange) {
+        let mut programs = self.programs.lock();
+        match change {
+            FileChange::Updated(name, meta) => match programs.get(&name) {
+                Some(program) => program.desired.send_modify(|desired| (desired.file_meta, desired.blocked_reason) = (Some(meta), None)),
+                None => drop(programs.insert(name.clone(), self.spawn_runner(runner, name, meta))),
+            },
+            FileChange::Removed(name) => {
+                if let Some(program) = programs.get(&name) {
+                    tracing::info!(program = name, "program removed");
+                    program.desired.send_modify(|desired| desired.file_meta = None);
+                }
+            }
+        }
+    }
+
+    fn spawn_runner(self: &Arc<Self>, runner: &Arc<ProgramRunner>, name: String, meta: FileMeta) -> Arc<Program> {
+        let program = Arc::new(Program::new(name));
+        program.desired.send_modify(|desired| desired.file_meta = Some(meta));
+        let manager = Arc::clone(self);
+        let runner = Arc::clone(runner);
+        let supervised = Arc::clone(&program);
+        self.tasks.spawn(async move {
+            // While the process was ending, a new file with the same name may have been added.
+            while !manager.remove_if_finished(&supervised) {
+                runner.supervise(&supervised).await;
+            }
+        });
+        program
+    }
+
+    /// Returns true if the program must end permanently, and in that case removes it from the list.
+    fn remove_if_finished(&self, program: &Program) -> bool {
+        let mut programs = self.programs.lock();
+        let is_finished = program.desired.borrow().file_meta.is_none();
+        if is_finished {
+            programs.remove(&program.name);
+            // Programs that were blocked because they have the same `plugin_no` as this one can start now. If they had been released before this
+            // process ended, they would have been blocked again.
+            for program in programs.values() {
+                program.desired.send_if_modified(|desired| desired.blocked_reason.take().is_some());
+            }
+        }
+        is_finished
+    }
+
+    async fn download_missing(&self, urls: &[String]) {
+        for url in urls {
+            let download = async {
+                let source = ProgramSource::parse(url)?;
+                if fs::try_exists(self.config.programs_dir.join(&source.name)).await? {
+                    Ok(())
+                } else {
+                    install(&source, &self.config.programs_dir, &self.config.env).await
+                }
+            };
+            if let Err(err) = download.await {
+                // Log only the file name, because an address may contain a password.
+                let file = url.split(['?', '#']).next().and_then(|path| path.rsplit('/').next()).unwrap_or_default();
+                tracing::error!(file, %err, "plugin was not installed");
+                self.download_errors.lock().insert(file.to_owned(), format!("it was not installed: {err}"));
+            }
+        }
+    }
+
+    /// Returns the program of a plugin, by `plugin_no` or by file name. If the program has not registered since the start of the host, its file name
+    /// is taken from the record of the plugin.
+    fn find(&self, plugin_no: &str) -> Option<Arc<Program>> {
+        let file = self.host.get().and_then(|host| host.registry().get(plugin_no).map(|plugin| plugin.record.name.clone()));
+        let programs = self.programs.lock();
+        let has_plugin_no = |program: &&Arc<Program>| program.plugin_no().as_deref() == Some(plugin_no);
+        let unregistered = |file: &String| programs.get(file).filter(|program| program.plugin_no().is_none());
+        programs.values().find(has_plugin_no).or_else(|| programs.get(plugin_no)).or_else(|| file.as_ref().and_then(unregistered)).cloned()
+    }
+
+    fn find_by_pid(&self, pid: u32) -> Option<Arc<Program>> {
+        let leader = proc::group_leader(pid);
+        let is_match = |program: &&Arc<Program>| program.pid().is_some_and(|program_pid| program_pid == pid || Some(program_pid) == leader);
+        self.programs.lock().values().find(is_match).cloned()
+    }
+
+    /// Returns the data folders of a plugin. One is named after its `plugin_no`. The other is named after its file, and was used before the first
+    /// registration. The second folder is omitted if another plugin may use it.
+    fn data_dirs(&self, plugin_no: &str, file: Option<&str>) -> Vec<PathBuf> {
+        let mut names = vec![plugin_no];
+        if let Some((file, stem)) = file.map(|file| (file, scanner::stem(file))) {
+            let used_by_program = self.programs.lock().keys().any(|other| other != file && scanner::stem(other) == stem);
+            let used_by_plugin = self.host.get().is_some_and(|host| host.registry().get(stem).is_some());
+            names.extend((stem != plugin_no && !used_by_program && !used_by_plugin).then_some(stem));
+        }
+        names.into_iter().map(|name| self.config.data_root.join(name)).collect()
+    }
+
+    fn find_or_error(&self, plugin_no: &str) -> Result<Arc<Program>, Status> {
+        let is_known = || self.host.get().is_some_and(|host| host.registry().get(plugin_no).is_some());
+        self.find(plugin_no).ok_or_else(|| match is_known() {
+            true => Status::failed_precondition("the plugin was started by hand: the host does not manage its process"),
+            false => Status::not_found("plugin not found"),
+        })
+    }
+
+    /// Handles a registration from a process that this host did not start. If the process runs a program from the plugin folder, it is left over from
+    /// an earlier host, and is terminated. Otherwise somebody started it by hand, and it keeps running.
+    fn handle_foreign_process(&self, plugin_no: &str, pid: u32) {
+        let is_leftover = proc::exe_path(pid).is_some_and(|program| program.parent() == Some(&self.config.programs_dir));
+        if !is_leftover {
+            tracing::info!(plugin_no, pid, "plugin was started by hand");
+            return;
+        }
+        let Some(process) = proc::open_pidfd(pid) else { return };
+        tracing::warn!(plugin_no, pid, "terminating a plugin that an earlier host has started");
+        self.tasks.spawn(async move {
+            // The error is ignored: it means that the process is gone.
+            pidfd_send_signal(&process, Signal::TERM).ok();
+            sleep(SIGTERM_TIMEOUT).await;
+            pidfd_send_signal(&process, Signal::KILL).ok();
+        });
+    }
+}
+
+#[tonic::async_trait]
+impl Programs for ProgramManager {
+    fn on_registered(&self, plugin_no: &str, pid: Option<u32>) {
+        let Some(pid) = pid else { return };
+        let Some(program) = self.find_by_pid(pid) else { return self.handle_foreign_process(plugin_no, pid) };
+        let duplicate = self.find(plugin_no).filter(|duplicate| !Arc::ptr_eq(duplicate, &program) && duplicate.pid().is_some());
+        match duplicate {
+            Some(duplicate) => {
+                let reason = format!("{} runs and has the same number, {plugin_no}", duplicate.name);
+                program.desired.send_modify(|desired| desired.blocked_reason = Some(reason));
+            }
+            None => program.set_plugin_no(plugin_no),
+        }
+    }
+
+    fn on_hang(&self, plugin_no: &str, pid: Option<u32>) {
+        match pid.and_then(|pid| self.find_by_pid(pid)) {
+            Some(program) => {
+                let kill_request = program.pid().map(|pid| (pid, "it did not answer any more".to_owned()));
+                program.desired.send_modify(|desired| desired.kill_request = kill_request);
+            }
+            None => tracing::warn!(plugin_no, pid, "plugin hangs: end its process"),
+        }
+    }
+
+    fn describe(&self, plugins: &mut Vec<pb::Plugin>) {
+        let programs = self.programs.lock();
+        let mut unmatched = programs.clone();
+        for plugin in plugins.iter_mut() {
+            let by_plugin_no = programs.values().find(|program| program.plugin_no().as_deref() == Some(&plugin.no));
+            // If the program has not run since the start of the host, its file name is taken from the record.
+            let by_file_name = || {
+                programs
+                    .get(&plugin.name)
+                    .filter(|program| program.plugin_no().is_none() && program.desired.borrow().blocked_reason.is_none())
+            };
+            match by_plugin_no.or_else(by_file_name) {
+                Some(program) => {
+                    program.describe(plugin);
+                    unmatched.remove(&program.name);
+                }
+                None => plugin.external = plugin.pid != 0,
+            }
+        }
+        plugins.extend(unmatched.values().map(|program| {
+            let mut plugin = pb::Plugin { enabled: true, status: pb::Status::Offline.into(), ..pb::Plugin::default() };
+            program.describe(&mut plugin);
+            plugin
+        }));
+        for (file, reason) in self.download_errors.lock().iter().filter(|(file, _)| !programs.contains_key(*file)) {
+            match plugins.iter_mut().find(|plugin| plugin.name == *file) {
+                Some(plugin) => plugin.last_error.clone_from(reason),
+                None => {
+                    let (name, last_error) = (file.clone(), reason.clone());
+                    plugins.push(pb::Plugin { name, last_error, enabled: true, status: pb::Status::Error.into(), ..pb::Plugin::default() });
+                }
+            }
+        }
+    }
+
+    async fn restart(&self, plugin_no: &str) -> Result<(), Status> {
+        let program = self.find_or_error(plugin_no)?;
+        let mut process = program.process.subscribe();
+        let previous = *process.borrow_and_update();
+        let request_restart = |desired: &mut DesiredState| {
+            (desired.restart_requests, desired.blocked_reason) = (desired.restart_requests.wrapping_add(1), None)
+        };
+        program.desired.send_modify(request_restart);
+        let started = process.wait_for(|current| current.is_some() && *current != previous);
+        let timeout_error = || Status::deadline_exceeded(format!("the plugin does not start: {}", program.error()));
+        timeout(RESTART_TIMEOUT, started).await.map_err(|_| timeout_error()).map(drop)
+    }
+
+    async fn on_enabled_changed(&self, plugin_no: &str) -> Result<(), Status> {
+        // Increasing `restart_requests` wakes the program's task, which then checks whether the plugin is enabled.
+        if let Some(program) = self.find(plugin_no) {
+            program.desired.send_modify(|desired| desired.restart_requests = desired.restart_requests.wrapping_add(1));
+        }
+        Ok(())
+    }
+
+    async fn recent_output(&self, plugin_no: &str, lines: usize) -> Result<Vec<String>, Status> {
+        Ok(self.find_or_error(plugin_no)?.last_lines(lines))
+    }
+
+    async fn uninstall(&self, plugin_no: &str, purge: bool) -> Result<(), Status> {
+        let to_status = |what: &str, err: &io::Error| Status::internal(format!("{what} cannot be deleted: {err}"));
+        let program = self.find(plugin_no);
+        let name = program.as_ref().map(|program| program.name.clone());
+        if let Some(program) = program {
+            program.desired.send_modify(|desired| desired.file_meta = None);
+            // This wait is bounded, because each step of stopping a process has a timeout.
+            program.process.subscribe().wait_for(Option::is_none).await.ok();
+            let file = self.config.programs_dir.join(&program.name);
+            fs::remove_file(&file).await.or_else(ignore_not_found).map_err(|err| to_status("its program", &err))?;
+        }
+        let data_dirs = if purge { self.data_dirs(plugin_no, name.as_deref()) } else { Vec::new() };
+        for data_dir in data_dirs {
+            fs::remove_dir_all(data_dir).await.or_else(ignore_not_found).map_err(|err| to_status("its data", &err))?;
+        }
+        Ok(())
+    }
+
+    async fn install(&self, url: &str) -> Result<String, Status> {
+        let to_status = |err: super::install::InstallError| Status::invalid_argument(err.to_string());
+        let source = ProgramSource::parse(url).map_err(to_status)?;
+        let name = source.name.clone();
+        let programs_dir = self.config.programs_dir.clone();
+        let env = self.config.env.clone();
+        // A separate task, so that the installation continues even if the caller disconnects.
+        let task = tokio::spawn(async move { install(&source, &programs_dir, &env).await });
+        task.await.map_err(|err| Status::internal(err.to_string()))?.map_err(to_status)?;
+        Ok(name)
+    }
+}
+
+/// Ignores the error for a file that does not exist.
+fn ignore_not_found(err: io::Error) -> io::Result<()> {
+    if err.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(err) }
+}

@@ -1,0 +1,250 @@
+//! `Receive` hook: if a user is bound to a plugin and is offline, the plugin answers that user's messages (`docs/protocol/plugins.md` §7.3).
+//!
+//! Push workers report which receivers of a message were offline. The host passes the message to the plugin, and normally does not wait for a
+//! response. The plugin sends its answer as a new message.
+
+use std::collections::{HashSet, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use prost::Message as _;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use wk_link::item::{Body as _, OfflineNotice};
+use wk_proto::wkplugin as kit;
+use wk_rpc::clock::unix_ms;
+use wk_telemetry::LogRateLimiter;
+
+use crate::calls::ReadyPlugin;
+use crate::envelope::Envelope;
+use crate::host::Host;
+use crate::lanes::Lanes;
+use crate::limits::{RECEIVE_DEDUP_CAPACITY, RECEIVE_INTERVAL_MIN, RECEIVE_QUEUED_MAX, RECEIVE_READY_TIMEOUT, RECEIVE_REPLY_TIMEOUT};
+use crate::registry::Method;
+
+/// Type of a message frame that contains a [`kit::RecvPacket`] and needs no answer.
+const RECEIVE_MESSAGE_KIND: u32 = 3;
+
+static DROP_LOG: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(60));
+static OVERFLOW_LOG: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(60));
+
+/// A message to one user.
+#[derive(Debug)]
+struct QueuedMessage {
+    packet: Bytes,
+    deadline: Instant,
+}
+
+/// Messages that plugins should answer. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct ReceiveHookHandler {
+    host: Host,
+    /// Waiting messages for each user, so that the plugin gets them in order.
+    lanes: Arc<Lanes<String, QueuedMessage>>,
+    queued: Arc<AtomicUsize>,
+    /// Recent messages. A push worker may report them again after a crash, and they are then ignored.
+    recent: Arc<Mutex<RecentMessages>>,
+}
+
+/// Recent messages, by message id and uid.
+#[derive(Debug, Default)]
+struct RecentMessages {
+    keys: HashSet<(i64, String)>,
+    order: VecDeque<(i64, String)>,
+}
+
+impl RecentMessages {
+    /// Remembers the message for this user. Returns false if it was already known.
+    fn insert(&mut self, id: i64, uid: &str) -> bool {
+        let is_new = self.keys.insert((id, uid.to_owned()));
+        if is_new {
+            self.order.push_back((id, uid.to_owned()));
+            if self.order.len() > RECEIVE_DEDUP_CAPACITY
+                && let Some(oldest) = self.order.pop_front()
+            {
+                self.keys.remove(&oldest);
+            }
+        }
+        is_new
+    }
+}
+
+/// Result of the search for the plugin that answers for a user.
+enum PluginLookup {
+    Ready(ReadyPlugin, bool),
+    /// A plugin is bound to the user, but it is not ready yet.
+    NotReady,
+    NotBound,
+}
+
+impl ReceiveHookHandler {
+    pub(crate) fn new(host: Host) -> Self {
+        Self { host, lanes: Arc::default(), queued: Arc::default(), recent: Arc::default() }
+    }
+
+    /// Handles a message. Returns false when it cannot be decoded.
+    pub(crate) fn handle_item(&self, body: &[u8]) -> bool {
+        let Ok(offline) = OfflineNotice::decode(body) else { return false };
+        let bindings = self.host.bindings().get();
+        // Ignore messages from users who are themselves bound to a plugin, because two plugins could answer each other forever.
+        if bindings.contains_key(offline.message.from_uid) && !self.host.config().bot_to_bot {
+            return true;
+        }
+        let age = Duration::from_secs(u64::try_from(unix_ms() / 1000 - offline.timestamp_s).unwrap_or(0));
+        let deadline = Instant::now() + RECEIVE_READY_TIMEOUT.saturating_sub(age);
+        for uid in offline.receivers.iter().filter(|uid| bindings.contains_key(*uid)) {
+            if !self.recent.lock().insert(offline.message.message_id, uid) {
+                continue;
+            }
+            if self.queued.load(Ordering::Relaxed) >= RECEIVE_QUEUED_MAX {
+                log_drop("the queue is full");
+                continue;
+            }
+            let packet = kit::RecvPacket {
+                from_uid: offline.message.from_uid.to_owned(),
+                to_uid: uid.to_owned(),
+                channel_id: offline.channel_id.to_owned(),
+                channel_type: offline.channel_type.0.into(),
+                payload: Bytes::copy_from_slice(offline.message.payload),
+            };
+            self.queued.fetch_add(1, Ordering::Relaxed);
+            if let Some(first) =
+                self.lanes.start_or_enqueue(uid.to_owned(), QueuedMessage { packet: packet.encode_to_vec().into(), deadline })
+            {
+                let (handler, uid) = (self.clone(), uid.to_owned());
+                self.host.tasks().spawn(async move { handler.drain_lane(uid, first).await });
+            }
+        }
+        true
+    }
+
+    async fn drain_lane(self, uid: String, first: QueuedMessage) {
+        let mut next = Some(first);
+        while let Some(message) = next {
+            // Cancel-safe: when the host ends, remaining messages are dropped.
+            tokio::select! {
+                () = self.deliver(&uid, message) => {}
+                () = self.host.wait_shutdown() => return,
+            }
+            self.queued.fetch_sub(1, Ordering::Relaxed);
+            sleep(RECEIVE_INTERVAL_MIN).await;
+            next = self.lanes.next(&uid);
+        }
+    }
+
+    async fn deliver(&self, uid: &str, mut message: QueuedMessage) {
+        let (mut changes, mut is_reserved) = (self.host.watch_changes(), false);
+        loop {
+            changes.mark_unchanged();
+            match self.find_plugin(uid) {
+                PluginLookup::NotBound => return,
+                PluginLookup::Ready(target, reply_sync) if reply_sync || is_reserved => {
+                    return self.send(&target, message.packet, reply_sync).await;
+                }
+                PluginLookup::Ready(target, _) => {
+                    let (now, time_per_message) = (Instant::now(), self.host.config().receive_time);
+                    let send_at = self
+                        .host
+                        .registry()
+                        .get_mut(&target.plugin_no)
+                        .map_or(now, |plugin| plugin.receive_limiter.reserve(now, time_per_message));
+                    is_reserved = true;
+                    if send_at > now {
+                        sleep_until(send_at).await;
+                        message.deadline = message.deadline.max(send_at + RECEIVE_READY_TIMEOUT);
+                    }
+                    continue;
+                }
+                PluginLookup::NotReady => {}
+            }
+            // Also poll, because there is no notification when a plugin's warm-up time ends.
+            let poll_at = (Instant::now() + Duration::from_millis(200)).min(message.deadline);
+            timeout_at(poll_at, changes.changed()).await.ok();
+            if Instant::now() >= message.deadline {
+                return log_drop("no plugin is ready");
+            }
+        }
+    }
+
+    /// Returns the plugin that answers for this user: the ready plugin with the highest priority. The flag in [`PluginLookup::Ready`] is true if the host
+    /// must wait for the plugin's response.
+    fn find_plugin(&self, uid: &str) -> PluginLookup {
+        let bindings = self.host.bindings().get();
+        let Some(plugins) = bindings.get(uid) else { return PluginLookup::NotBound };
+        let registry = self.host.registry();
+        let mut is_bound = false;
+        let mut best: Option<(i32, ReadyPlugin, bool)> = None;
+        for plugin in registry.iter().filter(|plugin| plugin.record.enabled && plugin.implements(Method::Receive)) {
+            let record = &plugin.record;
+            if !plugins.contains(&record.no) {
+                continue;
+            }
+            is_bound = true;
+            if let Ok(conn) = plugin.ready_conn(Instant::now())
+                && best.as_ref().is_none_or(|(priority, ..)| record.priority > *priority)
+            {
+                best = Some((record.priority, ReadyPlugin { plugin_no: record.no.clone(), conn: conn.clone() }, record.reply_sync));
+            }
+        }
+        match best {
+            Some((_, target, reply_sync)) => PluginLookup::Ready(target, reply_sync),
+            None if is_bound => PluginLookup::NotReady,
+            None => PluginLookup::NotBound,
+        }
+    }
+
+    async fn send(&self, target: &ReadyPlugin, packet: Bytes, reply_sync: bool) {
+        let started_at = Instant::now();
+        let result = if reply_sync {
+            // The Go kit never answers this request, so a timeout counts as success. Waiting keeps the messages in order.
+            target.conn.call(Method::Receive.path(), packet, started_at + RECEIVE_REPLY_TIMEOUT).await.map(drop)
+        } else {
+            let timestamp_ms = u64::try_from(unix_ms()).unwrap_or(0);
+            target.conn.send(&Envelope::Message { id: 0, kind: RECEIVE_MESSAGE_KIND, timestamp_ms, body: packet })
+        };
+        let failed = matches!(result, Err(ref err) if *err != crate::conn::CallError::Timeout);
+        self.host.metrics().calls.at(Method::Receive as usize, usize::from(failed)).inc();
+        if let Some(plugin) = self.host.registry().get_mut(&target.plugin_no) {
+            plugin.stats_mut(Method::Receive).record(started_at.elapsed(), failed);
+        }
+    }
+}
+
+impl Host {
+    /// Records that the Go kit in the process `pid` has dropped a message, because too many were in progress.
+    pub(crate) fn record_overflow(&self, pid: u32) {
+        let plugin_no = self.registry().find_by_pid(pid).map(|plugin| {
+            plugin.stats_mut(Method::Receive).dropped += 1;
+            plugin.record.no.clone()
+        });
+        if let Some(suppressed) = OVERFLOW_LOG.check() {
+            tracing::warn!(
+                plugin_no,
+                suppressed,
+                "a plugin is slower than plugin.receiveTime and has dropped a message: raise this setting"
+            );
+        }
+    }
+}
+
+fn log_drop(reason: &str) {
+    if let Some(suppressed) = DROP_LOG.check() {
+        tracing::warn!(reason, suppressed, "a message for the plugin of a user was dropped");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn detects_duplicates_within_capacity() {
+        let mut recent = RecentMessages::default();
+        assert!(recent.insert(1, "bot") && recent.insert(1, "other") && !recent.insert(1, "bot"));
+        (2..).take(RECEIVE_DEDUP_CAPACITY).for_each(|id| assert!(recent.insert(id, "bot")));
+        assert!(recent.insert(1, "bot"));
+        assert_eq!(recent.keys.len(), RECEIVE_DEDUP_CAPACITY);
+    }
+}

@@ -1,0 +1,155 @@
+//! `Send` hook: plugins see each message before it is stored, one plugin after another. They can change or refuse it
+//! (`docs/protocol/plugins.md` §7.2). A channel worker sends a request for each message, and waits for the response.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message as _;
+use tokio::time::Instant;
+use wk_link::hook_responses::{HookResponder, RequestOrigin};
+use wk_link::item::{Body as _, HookDecision, HookRequest};
+use wk_link::{Delivery, LinkSet, Peer};
+use wk_proto::wkplugin as kit;
+use wk_rpc::clock::monotonic_ms;
+use wk_telemetry::trace::{self, RefusedMessage};
+use wk_types::{ConnId, Reason};
+
+use crate::calls::ReadyPlugin;
+use crate::host::Host;
+use crate::lanes::Lanes;
+use crate::limits::HOOK_DEADLINE_MARGIN;
+use crate::registry::Method;
+
+/// Reason code with which a plugin allows a message.
+const REASON_ALLOW: u8 = Reason::SUCCESS.0;
+/// Reason code that also allows a message. Plugins that were built with an older kit return it, because that kit has no `reason` field.
+const REASON_UNSET: u8 = 0;
+
+/// Handles the requests from channel workers, and sends the responses back. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct SendHookHandler {
+    pub(crate) host: Host,
+    pub(crate) channel_links: LinkSet,
+    pub(crate) verdicts: HookResponder,
+    /// Queue of requests for each client connection, so that plugins see the messages of a connection in order.
+    lanes: Arc<Lanes<ConnId, (RequestOrigin, Bytes)>>,
+}
+
+impl SendHookHandler {
+    pub(crate) fn new(host: Host, channel_links: LinkSet, verdicts: HookResponder) -> Self {
+        Self { host, channel_links, verdicts, lanes: Arc::default() }
+    }
+
+    /// Handles a request. Returns false when it cannot be decoded.
+    pub(crate) fn handle_request(&self, worker: &Peer, item: &Delivery) -> bool {
+        let Ok((requester, request)) = RequestOrigin::decode_hook(worker, item) else { return false };
+        let conn = request.conn;
+        if conn.is_none() {
+            // A message without a connection comes from a backend, through the HTTP API. Plugins do not check such messages.
+            self.verdicts.send_verdict(&self.channel_links, requester, HookDecision::Allow);
+        } else if let Some(first) = self.lanes.start_or_enqueue(conn, (requester, item.body.clone())) {
+            let handler = self.clone();
+            self.host.tasks().spawn(async move { handler.drain_lane(conn, first).await });
+        }
+        true
+    }
+
+    async fn drain_lane(self, conn: ConnId, first: (RequestOrigin, Bytes)) {
+        let mut next = Some(first);
+        while let Some((requester, body)) = next {
+            let decision = match HookRequest::decode(&body) {
+                Ok(request) => run_plugins(&self.host, &request).await,
+                Err(_) => Decision::Refused(Reason::SYSTEM_ERROR),
+            };
+            let response = match &decision {
+                Decision::Allowed => HookDecision::Allow,
+                Decision::Changed(payload) => HookDecision::ReplacePayload(payload),
+                Decision::Refused(reason) => HookDecision::Refuse(*reason),
+            };
+            self.verdicts.send_verdict(&self.channel_links, requester, response);
+            next = self.lanes.next(&conn);
+        }
+    }
+}
+
+/// Combined decision of all plugins about a message.
+#[derive(Debug, PartialEq, Eq)]
+enum Decision {
+    Allowed,
+    Changed(Bytes),
+    Refused(Reason),
+}
+
+/// Asks all plugins that want to see messages. Each gets the payload as the previous one returned it. After a refusal no further plugin is asked.
+async fn run_plugins(host: &Host, request: &HookRequest<'_>) -> Decision {
+    let config = host.config();
+    let (now, returned) = (Instant::now(), request.deadline_ms.saturating_sub(monotonic_ms()));
+    let deadline = now + config.send_budget.min(Duration::from_millis(returned).saturating_sub(HOOK_DEADLINE_MARGIN));
+    let callees = match host.registry().send_hook_plugins(&config.required, now) {
+        Ok(callees) => callees,
+        Err(unavailable) => {
+            tracing::debug!(no = unavailable, "a message was refused: a required plugin is away");
+            trace_refusal(request, unavailable);
+            return Decision::Refused(Reason::SYSTEM_ERROR);
+        }
+    };
+    let mut payload = Bytes::copy_from_slice(request.message.payload);
+    let mut changed = false;
+    for callee in callees {
+        match call_plugin(host, &callee, to_send_packet(request, payload.clone()), deadline.min(Instant::now() + config.timeout)).await {
+            // An empty payload in the response means "unchanged". So a plugin cannot change a payload to an empty one.
+            Some((REASON_ALLOW | REASON_UNSET, returned)) if returned.is_empty() || returned == payload => {}
+            Some((REASON_ALLOW | REASON_UNSET, returned)) => (payload, changed) = (returned, true),
+            None if config.fail_open && !config.required.contains(&callee.plugin_no) => {}
+            refused => {
+                trace_refusal(request, &callee.plugin_no);
+                return Decision::Refused(refused.map_or(Reason::SYSTEM_ERROR, |(reason, _)| Reason(reason)));
+            }
+        }
+    }
+    if changed { Decision::Changed(payload) } else { Decision::Allowed }
+}
+
+/// Records which plugin refused a message. The manager shows this on the page of the message.
+fn trace_refusal(request: &HookRequest<'_>, plugin: &str) {
+    trace::record_refusal(request.message.message_id, || {
+        Some(RefusedMessage { refused_by: plugin.to_owned(), ..RefusedMessage::default() })
+    });
+}
+
+/// Calls one plugin, and returns the reason code and payload from its response. `None`: the call failed, or was skipped because no time is left or the
+/// plugin's circuit breaker is open.
+async fn call_plugin(host: &Host, ready_plugin: &ReadyPlugin, packet: kit::SendPacket, deadline: Instant) -> Option<(u8, Bytes)> {
+    // If earlier plugins have used up the time, skip this plugin without counting a failure for it.
+    let admitted = deadline > Instant::now()
+        && host.registry().get_mut(&ready_plugin.plugin_no).is_some_and(|plugin| plugin.breaker.try_admit(Instant::now()));
+    if !admitted {
+        return None;
+    }
+    let response = host.call(ready_plugin, Method::Send, packet.encode_to_vec().into(), deadline).await;
+    let response = response.ok().and_then(|body| kit::SendPacket::decode(body).ok());
+    let result = response.and_then(|packet| Some((u8::try_from(packet.reason).ok()?, packet.payload)));
+    if let Some(plugin) = host.registry().get_mut(&ready_plugin.plugin_no) {
+        plugin.breaker.record(result.is_none(), Instant::now());
+    }
+    result
+}
+
+fn to_send_packet(request: &HookRequest<'_>, payload: Bytes) -> kit::SendPacket {
+    let uid = request.message.from_uid.to_owned();
+    kit::SendPacket {
+        from_uid: uid.clone(),
+        channel_id: request.channel_id.to_owned(),
+        channel_type: request.channel_type.0.into(),
+        payload,
+        reason: Reason::SUCCESS.0.into(),
+        conn: Some(kit::Conn {
+            uid,
+            conn_id: request.conn.node_local_id().cast_signed(),
+            device_id: request.device.id.to_owned(),
+            device_flag: request.device.flag.0.into(),
+            device_level: request.device.level.0.into(),
+        }),
+    }
+}

@@ -1,0 +1,364 @@
+//! Sections about the cluster, and sections that the original does not have.
+
+use std::time::Duration;
+
+use super::{SIZE_MAX, TIME_MAX, h, ms, s};
+use crate::value::{ByteSize, Exact, HostPort, ListenAddr, Orphans, PeerNode, Restart, Role, Secret, named_enum};
+
+section! {
+    /// Cluster.
+    Cluster {
+        /// Id of this node. Default 1001.
+        node_id: u16 = 1001, "nodeId", 1..=1023;
+        /// Address for connections of other nodes. Default `0.0.0.0:11110`.
+        addr: ListenAddr = ListenAddr::any(11110), "addr";
+        /// Address at which other nodes reach this one; empty: derived from `addr`.
+        server_addr: Option<HostPort> = None, "serverAddr";
+        /// No effect. In the original: base URL for HTTP requests that are forwarded between nodes.
+        api_url: String = String::new(), "apiUrl";
+        /// Initial members; empty: a cluster of one node. Only read when the cluster is created.
+        init_nodes: Vec<PeerNode> = Vec::new(), "initNodes";
+        /// Members of an existing cluster through which this node joins.
+        seed: Vec<PeerNode> = Vec::new(), "seed";
+        /// Secret by which nodes authenticate each other. It has at least 16 characters and is the same on all nodes. Empty: only the nodes of
+        /// `initNodes` can join.
+        token: Secret = Secret::default(), "token";
+        /// No effect: every node has a replica of all data. Default replica.
+        role: Role = Role::Replica, "role";
+        /// Number of buckets, which is always 1024. COMPAT: files of the original have 64 or another number, which has no effect.
+        slot_count: u32 = 1024, "slotCount", 1..=65_536;
+        /// Number of raft groups for the buckets. Default 16; only read when the cluster is created.
+        slot_group_count: u32 = 16, "slotGroupCount", 1..=1024;
+        /// No effect: every node has a replica of all data. `/cluster/info` returns the value. Default 3.
+        slot_replica_count: u32 = 3, "slotReplicaCount", 1..=7;
+        /// No effect: every node has a replica of all data. `/cluster/info` returns the value. Default 3.
+        channel_replica_count: u32 = 3, "channelReplicaCount", 1..=7;
+        /// No effect: requests between nodes have their own limits. Default 10s.
+        req_timeout: Duration = s(10), "reqTimeout", ms(100)..=s(60);
+        /// No effect: a node counts as unreachable after 2s. In the original: this timeout, in ticks of 150 ms without a pong. Default 30.
+        pong_max_tick: u32 = 30, "pongMaxTick", 1..=10_000;
+        /// True: connections between nodes are not encrypted. Default false.
+        insecure: bool = false, "insecure";
+        /// Number of threads for the raft groups. 0 or not set: 1 on a machine with up to 3 cores, otherwise a quarter of the cores, but at least 2.
+        threads: u16 = 0, "threads", 0..=64;
+    }
+}
+
+section! {
+    /// Consensus.
+    Raft {
+        /// Default 250ms.
+        heartbeat: Duration = ms(250), "heartbeat", ms(10)..=s(10);
+        /// Default 750ms.
+        election_min: Duration = ms(750), "electionMin", ms(20)..=s(60);
+        /// Default 1250ms.
+        election_max: Duration = ms(1250), "electionMax", ms(30)..=s(120);
+        /// Size of the log that is kept for followers that are behind. Default 256MB.
+        log_budget: ByteSize = ByteSize::mib(256), "logBudget", ByteSize::mib(1)..=ByteSize::gib(1024);
+    }
+}
+
+section! {
+    /// Storage.
+    Storage {
+        /// Folder of the raft log; empty: inside the data folder.
+        raft_dir: String = String::new(), "raftDir";
+        /// Confirms that a part of the raft log is lost. Set it to the text that the error message gives. Empty: no loss is accepted.
+        accept_log_loss: String = String::new(), "acceptLogLoss";
+        /// Size of the block cache; not set: depends on the memory of the machine.
+        cache: Option<ByteSize> = None, "cache", ByteSize::mib(1)..=SIZE_MAX;
+        /// Default 30s.
+        flush_every: Duration = s(30), "flushEvery", s(1)..=h(1);
+        /// Messages are refused when less disk space than this is free. Default 1GB.
+        disk_reserve: ByteSize = ByteSize::gib(1), "diskReserve", ByteSize::mib(1)..=ByteSize::gib(1024);
+    }
+}
+
+section! {
+    /// Data about messages and charts for operators.
+    Trace {
+        /// URL of the Prometheus server for the manager's charts.
+        prometheus_api_url: String = String::new(), "prometheusApiUrl";
+        /// True: the trace of each message through the node is recorded for the manager. Default false.
+        messages: bool = false, "messages";
+    }
+}
+
+section! {
+    /// Channel workers.
+    ChannelRuntime {
+        /// Number of channels that are kept in memory. Default 100000.
+        cache: u32 = 100_000, "cache", 16..=100_000_000;
+        /// A channel that is unused for this time is removed from memory. Default 10m.
+        idle: Duration = s(600), "idle", s(1)..=h(24);
+        /// Maximum number of messages in one append. Default 256.
+        batch_messages: u32 = 256, "batchMessages", 1..=1024;
+        /// Maximum size of one append. Default 512KB.
+        batch_bytes: ByteSize = ByteSize::kib(512), "batchBytes", ByteSize::kib(1)..=ByteSize::mib(8);
+        /// Maximum number of waiting messages for each channel. Default 4096.
+        queue_messages: u32 = 4096, "queueMessages", 1..=1_000_000;
+    }
+}
+
+section! {
+    /// Membership.
+    Membership {
+        /// No effect yet. True: a new node becomes a voter when it has caught up. Default true.
+        auto_join: bool = true, "autoJoin";
+    }
+}
+
+section! {
+    /// Client connections.
+    Gateway {
+        /// Number of sub reactors; 0 or not set: max(1, cores / 2).
+        sub_reactors: u16 = 0, "subReactors", 0..=256;
+        /// System interface for client sockets. Default auto.
+        reactor: Reactor = Reactor::Auto, "reactor";
+        /// A WebSocket without data for this time gets a PING, because proxies close silent connections after 60 s. Default 30s.
+        ping_after: Duration = s(30), "pingAfter", s(1)..=h(24);
+    }
+}
+
+named_enum! {
+    /// System interface for client sockets.
+    Reactor {
+        /// `io_uring`, or epoll if that is not available.
+        #[default]
+        Auto = "auto",
+        /// Only `io_uring`.
+        IoUring = "io_uring",
+        /// Only epoll.
+        Epoll = "epoll",
+    }
+}
+
+named_enum! {
+    /// PROXY protocol on the client ports.
+    ProxyMode {
+        /// A header is accepted from trusted addresses, but not required.
+        #[default]
+        Auto = "auto",
+        /// A header is never expected.
+        Off = "off",
+        /// Connections without a header are closed.
+        Required = "required",
+    }
+}
+
+section! {
+    /// PROXY protocol on the client ports.
+    ProxyProtocol {
+        /// Default auto.
+        mode: ProxyMode = ProxyMode::Auto, "mode";
+        /// Addresses or networks (CIDR) that may send the header, and `X-Forwarded-For`. Default: empty, which allows all.
+        trusted: Vec<String> = Vec::new(), "trusted";
+    }
+}
+
+section! {
+    /// Limits of client connections.
+    Limits {
+        /// Time between the accept and the CONNECT. Default 10s.
+        handshake_timeout: Duration = s(10), "handshakeTimeout", ms(100)..=s(120);
+        /// Maximum size of a frame. Default 1MB.
+        frame_bytes: ByteSize = ByteSize::mib(1), "frameBytes", ByteSize::kib(1)..=ByteSize::mib(1);
+        /// Maximum number of SENDs of a connection that wait for a response. Default 64.
+        frames_unsettled: u32 = 64, "framesUnsettled", 1..=4096;
+        /// Maximum size of these SENDs. Default 256KB.
+        bytes_unsettled: ByteSize = ByteSize::kib(256), "bytesUnsettled", ByteSize::kib(1)..=ByteSize::mib(16);
+        /// Maximum size of the frames that are parsed in advance while SENDs wait. Default 1MB.
+        parse_ahead_bytes: ByteSize = ByteSize::mib(1), "parseAheadBytes", ByteSize::kib(1)..=ByteSize::mib(64);
+        /// Maximum size of the data that wait for the socket of a connection. Above it, the connection is closed. Default 8MB.
+        outbound_bytes: ByteSize = ByteSize::mib(8), "outboundBytes", ByteSize::kib(64)..=ByteSize::gib(1);
+        /// Maximum size of the waiting data of all connections of a gateway. Default 256MB.
+        outbound_total_bytes: ByteSize = ByteSize::mib(256), "outboundTotalBytes", ByteSize::mib(1)..=ByteSize::gib(64);
+        /// Maximum number of messages that a user can send in a second, over all connections; 0: no limit.
+        /// A short burst of up to five times this number is allowed.
+        messages_per_second: u32 = 0, "messagesPerSecond", 0..=1_000_000;
+        /// Maximum number of connections from one address; 0: no limit.
+        connections_per_address: u32 = 0, "connectionsPerAddress";
+    }
+}
+
+section! {
+    /// Sizes of the worker pools.
+    Workers {
+        /// Default 1.
+        user: u16 = 1, "user", 1..=64;
+        /// Default 1.
+        channel: u16 = 1, "channel", 1..=64;
+        /// Default 1.
+        push: u16 = 1, "push", 1..=64;
+        /// True: there are `user` worker processes, and each runs all three pools. This uses a little less CPU, but a crash affects all three.
+        /// Default false; read at the start of the supervisor.
+        one_process: bool = false, "oneProcess";
+    }
+}
+
+section! {
+    /// Limits for the items in flight on the links between daemons.
+    Links {
+        /// Maximum number of batches in flight.
+        batches: u16 = 2, "batches", 1..=64;
+        /// Maximum number of items in a batch.
+        batch_items: u16 = 1024, "batchItems", 1..=1024;
+    }
+}
+
+section! {
+    /// Supervisor.
+    Supervisor {
+        /// Base of the runtime folder; empty: see [`crate::runtime_dir`].
+        runtime_dir: String = String::new(), "runtimeDir";
+        /// Maximum time from the start of a daemon until it is ready. Default 60s.
+        start_timeout: Duration = s(60), "startTimeout", ms(100)..=h(1);
+        /// If stopping the node takes longer than this, each remaining daemon gets only 1s. A store that is writing its data keeps its own deadline.
+        /// Default 75s.
+        stop_timeout: Duration = s(75), "stopTimeout", ms(100)..=h(1);
+        /// Number of retries after a failed start. Default 0.
+        start_retries: u16 = 0, "startRetries", 0..=100;
+        /// Maximum number of processes that start at the same time. With a limit, each waits until the daemons that it requires are ready.
+        /// Default 0: all start at once.
+        start_parallelism: u16 = 0, "startParallelism", 0..=1000;
+        /// Control groups (v2) for the daemons: `auto` (those that systemd delegates), `off`, or a folder in the control group tree. Default auto.
+        cgroup: String = "auto".into(), "cgroup";
+        /// Writes events to the systemd journal: `auto` (when systemd runs the supervisor), `off`, or the path of a journal socket. Default auto.
+        journal: String = "auto".into(), "journal";
+        /// True: daemons can write only to the paths that they need, if the kernel supports Landlock. To write core files into a folder, set it to
+        /// false. Default true.
+        sandbox: bool = true, "sandbox";
+        /// Maximum size of the log of a daemon or of the supervisor. Above it, older lines are moved to `<name>.log.1`. Default 64MB.
+        log_bytes: ByteSize = ByteSize::mib(64), "logBytes", ByteSize::kib(64)..=ByteSize::gib(64);
+        /// Group whose members have all permissions on the control socket, like root and the user of the supervisor. Default: none.
+        admin_group: String = String::new(), "adminGroup";
+        /// Group whose members may start, stop, restart, scale, roll, hold and reset. Default: none.
+        operator_group: String = String::new(), "operatorGroup";
+        /// Group whose members can only read. Default: none.
+        viewer_group: String = String::new(), "viewerGroup";
+    }
+    sections {
+        /// Settings for each daemon, `supervisor.daemons.<name>.*`.
+        daemons: Daemons = "daemons";
+    }
+}
+
+section! {
+    /// Settings of each daemon.
+    Daemons {}
+    sections {
+        /// Cluster.
+        cluster: DaemonPolicy = "cluster";
+        /// Gateway.
+        gateway: DaemonPolicy = "gateway";
+        /// Api.
+        api: DaemonPolicy = "api";
+        /// User workers.
+        worker_user: DaemonPolicy = "worker.user";
+        /// Channel workers.
+        worker_channel: DaemonPolicy = "worker.channel";
+        /// Push workers.
+        worker_push: DaemonPolicy = "worker.push";
+        /// Plugin host.
+        plugin_host: DaemonPolicy = "plugin-host";
+    }
+}
+
+section! {
+    /// Settings of one daemon. Values that are not set use the default of the supervisor.
+    DaemonPolicy {
+        /// Default always.
+        restart: Restart = Restart::Always, "restart";
+        /// Maximum time from the start until the daemon is ready; not set: `supervisor.startTimeout`.
+        start_timeout: Option<Duration> = None, "startTimeout", ms(100)..=h(24);
+        /// Maximum time from SIGTERM to the end; not set: 10s (30s cluster, 45s gateway).
+        stop_timeout: Option<Duration> = None, "stopTimeout", ms(100)..=h(24);
+        /// Extended start timeout for a daemon that still uses CPU or does I/O; not set: 10m.
+        start_timeout_max: Option<Duration> = None, "startTimeoutMax", ms(100)..=TIME_MAX;
+        /// True: after the start timeout the daemon gets SIGABRT, to write a core file, instead of SIGTERM. Default false.
+        abort_on_timeout: bool = false, "abortOnTimeout";
+        /// If set, a daemon that is still busy at its stop deadline is killed only after this time. Not set: 5m for cluster, none for others.
+        hard_stop_timeout: Option<Duration> = None, "hardStopTimeout", ms(100)..=TIME_MAX;
+        /// Maximum number of restarts in a row before the supervisor gives up. The count is reset when the daemon was ready for `backoff.resetAfter`,
+        /// and by `wkctl start` or `restart`. 0: no limit.
+        max_restarts: u32 = 0, "maxRestarts";
+        /// A daemon is restarted when it has reported "not ready" for this time, while all its required daemons are ready; not set: never.
+        unready_restart: Option<Duration> = None, "unreadyRestart", ms(100)..=TIME_MAX;
+        /// If a crash loop lasts for this time, the supervisor stops the node and exits with code 101. A crash loop begins with five crashes in a
+        /// minute, and ends when the daemon has been ready for `backoff.resetAfter`. Not set: restarts continue forever.
+        escalate_after: Option<Duration> = None, "escalateAfter", ms(100)..=TIME_MAX;
+        /// Handling of the daemon when the supervisor dies. Default adopt.
+        orphans: Orphans = Orphans::Adopt, "orphans";
+        /// Memory limit of the daemon's control group; not set: none. Below the allowed range no daemon can start.
+        memory_max: Option<ByteSize> = None, "memoryMax", ByteSize::mib(8)..=SIZE_MAX;
+        /// Maximum number of processes and threads in the daemon's control group; not set: no limit. The kernel refuses values above the allowed
+        /// range.
+        pids_max: Option<u32> = None, "pidsMax", 8..=4_194_304;
+        /// CPU weight of the daemon's control group; not set: 100.
+        cpu_weight: Option<u16> = None, "cpuWeight", 1..=10_000;
+        /// Maximum number of open descriptors; not set: that of the supervisor. Below the allowed range a daemon cannot work.
+        files_max: Option<u64> = None, "filesMax", 64..=u64::MAX;
+    }
+    sections {
+        /// Pauses between restarts.
+        backoff: BackoffPolicy = "backoff";
+        /// Liveness checks.
+        liveness: LivenessPolicy = "liveness";
+    }
+}
+
+section! {
+    /// Pauses between the restarts of a daemon. The first restart is immediate, the second waits for `base`, and each further pause is `factor` times
+    /// longer, up to `cap`. A changed setting applies from the next crash on. Only the supervisor uses these settings, not the native systemd units.
+    BackoffPolicy {
+        /// First pause. Also used after a crash before the daemon was ready. Default 200ms.
+        base: Exact<Duration> = Exact(ms(200)), "base", Exact(ms(1))..=Exact(h(1));
+        /// Factor by which the pause grows. Default 2.
+        factor: Exact<f64> = Exact(2.0), "factor", Exact(1.0)..=Exact(100.0);
+        /// Longest pause, at least `base`. Default 30s.
+        cap: Exact<Duration> = Exact(s(30)), "cap", Exact(ms(1))..=Exact(h(24));
+        /// Maximum fraction by which a pause is randomly made longer or shorter. Default 0.2.
+        jitter: Exact<f64> = Exact(0.2), "jitter", Exact(0.0)..=Exact(1.0);
+        /// The crash count is reset when the daemon has been ready for this time, or for twice the last pause if that is longer. Default 60s.
+        reset_after: Exact<Duration> = Exact(s(60)), "resetAfter", Exact(s(1))..=Exact(h(24 * 7));
+    }
+}
+
+section! {
+    /// Liveness checks of a daemon. A change applies at once. Daemons with the same period are checked together. A different period causes additional
+    /// wake-ups.
+    LivenessPolicy {
+        /// Interval between two checks. Default 10s.
+        period: Exact<Duration> = Exact(s(10)), "period", Exact(ms(100))..=Exact(h(1));
+        /// Timeout of one check, less than `period`. Default 2s.
+        timeout: Exact<Duration> = Exact(s(2)), "timeout", Exact(ms(10))..=Exact(s(600));
+        /// Number of missed checks in a row after which the daemon counts as hung and is restarted. Default 3.
+        failures: Exact<u16> = Exact(3), "failures", Exact(1)..=Exact(100);
+    }
+}
+
+section! {
+    /// API of the load generator.
+    BenchApi {
+        /// No effect yet. Default false.
+        on: bool = false, "on";
+        /// No effect. In the original: a required header.
+        token: Secret = Secret::default(), "token";
+    }
+}
+
+impl Daemons {
+    /// Returns the settings of a daemon.
+    pub fn policy(&self, daemon: wk_types::Daemon) -> &DaemonPolicy {
+        use wk_types::{Daemon, Pool};
+        match daemon {
+            Daemon::Cluster => &self.cluster,
+            Daemon::Gateway => &self.gateway,
+            Daemon::Api => &self.api,
+            Daemon::Worker(Pool::User) => &self.worker_user,
+            Daemon::Worker(Pool::Channel) => &self.worker_channel,
+            Daemon::Worker(Pool::Push) => &self.worker_push,
+            Daemon::PluginHost => &self.plugin_host,
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! Settings that must be equal on all nodes of a cluster, because each node applies its own file to the users and channels it serves. No I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use wk_types::hash::{fnv1a64, mix};
+
+use crate::events::{DEFAULT_EVENTS, MSG_UPDATED};
+use crate::schema::{BeforeSend, Config};
+use crate::value::ITEM_TERMINATOR;
+
+/// Keys and whole sections that affect clients and backends.
+/// Nodes of different releases compare them by index, so add new entries at the end and never remove one.
+const SHARED_KEYS: [&str; 54] = [
+    "tokenAuthOn",
+    "managerToken",
+    "managerUID",
+    "stress",
+    "whitelistOffOfPerson",
+    "disableEncryption",
+    "disableJSONRPC",
+    "disableCMDMessageSync",
+    "connIdleTime",
+    "customerService.visitorsOn",
+    "customerService.visitorsSuffix",
+    "channel.subscriberCompressOfCount",
+    "conversation.on",
+    "conversation.userMaxCount",
+    "messageRetry.interval",
+    "messageRetry.scanInterval",
+    "messageRetry.maxCount",
+    "webhook.httpAddr",
+    "webhook.grpcAddr",
+    "webhook.msgNotifyEventPushInterval",
+    "webhook.msgNotifyEventCountPerPush",
+    "webhook.msgNotifyEventRetryMaxCount",
+    "webhook.focusEvents",
+    "webhook.replayFor",
+    "webhook.endpoints",
+    "agent.webhook.httpAddr",
+    "datasource.addr",
+    "datasource.pull",
+    "hooks.beforeSend",
+    "plugin.enable",
+    "plugin.install",
+    "plugin.env",
+    "plugin.required",
+    "plugin.order",
+    "plugin.timeout",
+    "plugin.sendBudget",
+    "plugin.failOpen",
+    "plugin.botToBot",
+    "plugin.receiveTime",
+    "plugin.maxFrame",
+    "retention.maxAge",
+    "retention.maxCount",
+    "retention.maxBytes",
+    "retention.totalBytes",
+    "retention.types",
+    "limits.frameBytes",
+    "limits.messagesPerSecond",
+    "limits.connectionsPerAddress",
+    "webhook.offlineAfter",
+    "clients.deny",
+    "clients.editFor",
+    "clients.secret",
+    "channel.streamTimeout",
+    "allowedOrigins",
+];
+
+/// Default of `webhook.replayFor` when `webhook.endpoints` is not empty.
+const REPLAY_FOR_DEFAULT: Duration = Duration::from_secs(3600);
+
+impl Config {
+    /// Returns a *fingerprint* for each setting that must be equal on all nodes: a one-byte hash of its value, or 0 for the default. See [`differing_settings`].
+    ///
+    /// A fingerprint has only one byte because values may be secrets: one in 255 wrong guesses has the same fingerprint, so a fingerprint cannot confirm a guess.
+    /// The cost is that two different values look equal in one of 255 cases. A difference from the default is always detected.
+    pub fn fingerprints(&self) -> Vec<u8> {
+        let (actual, defaults) = (self.normalized().to_map(), Self::default().normalized().to_map());
+        let fingerprint = |key: &&str| {
+            let text = values_under(&actual, key);
+            if text == self::values_under(&defaults, key) {
+                0
+            } else {
+                u8::try_from(mix(fnv1a64(text.as_bytes())) % 255 + 1).unwrap_or(u8::MAX)
+            }
+        };
+        SHARED_KEYS.iter().map(fingerprint).collect()
+    }
+
+    /// Returns an equivalent configuration in a normal form.
+    fn normalized(&self) -> Self {
+        let mut config = self.clone();
+        let webhook = &mut config.webhook;
+        webhook.grpc_addr.make_ascii_lowercase();
+        if !webhook.grpc_addr.is_empty() {
+            webhook.http_addr.clear();
+        }
+        webhook.endpoints.sort_by(|a, b| a.name.cmp(&b.name));
+        for events in webhook.endpoints.iter_mut().map(|endpoint| &mut endpoint.events).chain([&mut webhook.focus_events]) {
+            let has_event = |name: &str| events.iter().any(|event| event == name);
+            if DEFAULT_EVENTS.into_iter().all(has_event) && !has_event(MSG_UPDATED) {
+                events.clear();
+            }
+        }
+        if !webhook.endpoints.is_empty() {
+            webhook.replay_for = webhook.replay_for.filter(|time| *time != REPLAY_FOR_DEFAULT);
+        }
+        if config.hooks.before_send.url.is_empty() {
+            config.hooks.before_send = BeforeSend::default();
+        }
+        config.customer_service.visitors_on = config.customer_service.visitors_on.filter(|on| !on);
+        let retention = &mut config.retention;
+        retention.max_age = retention.max_age.filter(|age| !age.0.is_zero());
+        retention.max_count = retention.max_count.filter(|count| count.0 > 0);
+        retention.max_bytes = retention.max_bytes.filter(|bytes| bytes.0.0 > 0);
+        retention.total_bytes = retention.total_bytes.filter(|bytes| bytes.0.0 > 0);
+        config
+    }
+}
+
+/// Returns the settings in which two nodes differ, by their [fingerprints](Config::fingerprints). Settings that one of the releases does not know are ignored.
+pub fn differing_settings(left: &[u8], right: &[u8]) -> Vec<&'static str> {
+    SHARED_KEYS.into_iter().zip(left.iter().zip(right)).filter(|(_, (left, right))| left != right).map(|(key, _)| key).collect()
+}
+
+/// Returns the values of a key, or of all keys of a section.
+fn values_under(values: &BTreeMap<String, String>, key: &str) -> String {
+    let suffix = |path: &str| path.strip_prefix(key).filter(|rest| rest.is_empty() || rest.starts_with('.')).map(str::to_owned);
+    values.iter().filter_map(|(path, value)| Some(format!("{}={}\n", suffix(path)?, sort_items(value)))).collect()
+}
+
+/// Sorts the items of a list, so that their order does not matter.
+fn sort_items(value: &str) -> String {
+    let items: BTreeSet<String> = value.split([ITEM_TERMINATOR, ' ']).filter(|item| !item.is_empty()).map(normalize_url).collect();
+    items.into_iter().collect::<Vec<_>>().join(" ")
+}
+
+/// Normalises a URL: converts scheme and host to lower case, and removes a path that is only a slash.
+fn normalize_url(item: &str) -> String {
+    let Some((scheme, rest)) = item.split_once("://") else { return item.to_owned() };
+    let (host, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+    format!("{}://{}{}", scheme.to_ascii_lowercase(), host.to_ascii_lowercase(), if path == "/" { "" } else { path })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Inputs, load};
+
+    fn fingerprints(text: &str) -> Vec<u8> {
+        load(&Inputs { file: Some(("wukongim.yaml", text)), ..Inputs::default() }).unwrap().config.fingerprints()
+    }
+
+    #[test]
+    fn reports_keys_that_differ() {
+        let first = "tokenAuthOn: true\nmanagerToken: secret\nwebhook:\n  httpAddr: http://backend/im\n  endpoints:\n    - {name: a, url: 'http://a'}\n";
+        assert_eq!(
+            differing_settings(&fingerprints(first), &fingerprints("")),
+            ["tokenAuthOn", "managerToken", "webhook.httpAddr", "webhook.endpoints"]
+        );
+        assert_eq!(differing_settings(&fingerprints(first), &fingerprints(&first.replace("secret", "typo"))), ["managerToken"]);
+        assert!(differing_settings(&fingerprints(first), &[]).is_empty(), "an older release says nothing");
+        assert_eq!(
+            differing_settings(&fingerprints(first), &fingerprints("")[..2]),
+            ["tokenAuthOn", "managerToken"],
+            "nor does it know newer keys"
+        );
+    }
+
+    #[test]
+    fn node_local_settings_are_ignored() {
+        let local_only =
+            "rootDir: /data\naddr: 0.0.0.0:6100\nexternal: {ip: 1.2.3.4}\ncluster: {nodeId: 7}\nworkers: {user: 4}\nlogger: {level: 1}\n";
+        assert_eq!(fingerprints(local_only), vec![0; SHARED_KEYS.len()]);
+    }
+
+    #[test]
+    fn equivalent_values_have_equal_fingerprints() {
+        for (left, right) in [
+            (include_str!("../wukongim.yaml"), ""),
+            ("tokenAuthOn: yes\nconnIdleTime: 2m", "tokenAuthOn: TRUE\nconnIdleTime: 120s"),
+            ("webhook: {focusEvents: [msg.offline, msg.notify]}", "webhook: {focusEvents: msg.notify msg.offline}"),
+            ("webhook: {focusEvents: [msg.offline, msg.notify, user.onlinestatus]}", ""),
+            ("webhook: {httpAddr: 'HTTP://Backend:80/'}", "webhook: {httpAddr: 'http://backend:80'}"),
+            ("webhook: {httpAddr: 'http://b', grpcAddr: 'B:1'}", "webhook: {grpcAddr: 'b:1'}"),
+            (
+                "webhook: {replayFor: 1h, endpoints: [{name: a, url: 'http://a'}, {name: b, url: 'http://b', keepFor: 7d}]}",
+                "webhook: {endpoints: [{name: b, url: 'http://b'}, {name: a, url: 'http://a'}]}",
+            ),
+            ("customerService: {visitorsOn: true}\nretention: {maxAge: 0, maxCount: 0}", ""),
+            ("hooks: {beforeSend: {timeout: 2s}}\nplugin: {order: DESC}", ""),
+        ] {
+            assert_eq!(differing_settings(&fingerprints(left), &fingerprints(right)), Vec::<&str>::new(), "{left}\n---\n{right}");
+        }
+        assert_ne!(fingerprints("webhook: {httpAddr: 'http://b/Im'}"), fingerprints("webhook: {httpAddr: 'http://b/im'}"));
+    }
+
+    #[test]
+    fn shared_keys_exist_in_the_schema() {
+        let all_keys: BTreeMap<String, String> = Config::all_keys().map(|key| (key, "x".to_owned())).collect();
+        assert!(SHARED_KEYS.iter().all(|key| !values_under(&all_keys, key).is_empty()));
+    }
+}

@@ -1,0 +1,158 @@
+//! Retries or deletes dead letters (events that could not be delivered) at the request of an operator. A [`Resender`] does the sending.
+
+use tokio::time::Instant;
+use wk_proto::api::v1 as api;
+use wk_proto::cluster::v1 as pb;
+use wk_proto::cluster::v1::dead_letter::What;
+use wk_rpc::{CallError, ClusterDataClient};
+
+use crate::limits::{DEAD_LETTER_PAGE_SIZE, DEAD_LETTER_RETRY_TIMEOUT};
+
+/// Storage of dead letters and messages. It is a trait so that tests can simulate failures.
+#[tonic::async_trait]
+pub trait DeadLetterStore: Send + Sync + 'static {
+    /// Returns dead letters of an endpoint after a key, oldest first.
+    async fn read(&self, request: pb::DeadRequest) -> Result<pb::DeadReply, CallError>;
+    /// Stores dead letters. A dead letter replaces one with the same key.
+    async fn put(&self, dead_letters: Vec<pb::DeadLetter>) -> Result<(), CallError>;
+    /// Removes dead letters.
+    async fn remove(&self, keys: &[pb::DeadKey]) -> Result<(), CallError>;
+    /// Returns messages of a channel.
+    async fn find_messages(&self, request: pb::FindRequest) -> Result<pb::FindReply, CallError>;
+
+    /// Compares copies of messages with the stored ones, see [`ClusterDataClient::current`].
+    async fn current_versions(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
+        Ok(vec![pb::Current::default(); copies.len()])
+    }
+}
+
+#[tonic::async_trait]
+impl DeadLetterStore for ClusterDataClient {
+    async fn read(&self, request: pb::DeadRequest) -> Result<pb::DeadReply, CallError> {
+        self.dead_letters(&request.endpoint, request.after, request.limit).await
+    }
+
+    async fn put(&self, dead_letters: Vec<pb::DeadLetter>) -> Result<(), CallError> {
+        self.put_dead_letters(dead_letters).await
+    }
+
+    async fn remove(&self, keys: &[pb::DeadKey]) -> Result<(), CallError> {
+        self.remove_dead_letters(keys).await
+    }
+
+    async fn find_messages(&self, request: pb::FindRequest) -> Result<pb::FindReply, CallError> {
+        self.find(request).await
+    }
+
+    async fn current_versions(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
+        self.current_messages(copies).await
+    }
+}
+
+/// Result of sending a dead letter again.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ResendOutcome {
+    /// The consumer accepted it.
+    Accepted,
+    /// The message has been deleted, or all receivers of a `msg.offline` have read it.
+    Obsolete,
+    /// The consumer refused it, for this reason.
+    Refused(String),
+    /// The consumer accepts nothing at the moment, for this reason.
+    Unavailable(String),
+}
+
+/// Sends dead letters again.
+#[tonic::async_trait]
+pub trait Resender: Send + Sync {
+    /// Sends the dead letter once, without a retry.
+    ///
+    /// # Errors
+    /// The message of the dead letter could not be read.
+    async fn send(&self, dead_letter: &pb::DeadLetter) -> Result<ResendOutcome, CallError>;
+}
+
+/// Sends dead letters after `request.after`, oldest first. Ends after one page, after [`DEAD_LETTER_RETRY_TIMEOUT`], or when the consumer is unavailable.
+///
+/// # Errors
+/// Dead letters could not be read or changed. Some may be sent again later.
+pub async fn retry(
+    store: &dyn DeadLetterStore,
+    resender: &dyn Resender,
+    request: api::RetryDeadRequest,
+) -> Result<api::RetryDeadReply, CallError> {
+    let deadline = Instant::now() + DEAD_LETTER_RETRY_TIMEOUT;
+    let page = store.read(pb::DeadRequest { endpoint: request.name, after: request.after, limit: DEAD_LETTER_PAGE_SIZE }).await?;
+    let (mut reply, mut has_more) = (api::RetryDeadReply::default(), page.more);
+    let mut to_remove = Vec::new();
+    let mut refused = Vec::new();
+    let mut last_key = None;
+    let mut error = None;
+    for dead_letter in page.letters {
+        if Instant::now() >= deadline {
+            has_more = true;
+            break;
+        }
+        let outcome = match resender.send(&dead_letter).await {
+            Ok(outcome) => outcome,
+            Err(err) => {
+                error = Some(err);
+                break;
+            }
+        };
+        let key = dead_letter.key.clone().unwrap_or_default();
+        last_key = Some(key.clone());
+        match outcome {
+            ResendOutcome::Accepted => {
+                reply.taken += 1;
+                to_remove.push(key);
+            }
+            ResendOutcome::Obsolete => {
+                reply.gone += 1;
+                to_remove.push(key);
+            }
+            ResendOutcome::Unavailable(reason) => {
+                reply.error = reason;
+                reply.down = true;
+                has_more = false;
+                break;
+            }
+            ResendOutcome::Refused(reason) => {
+                reply.refused += 1;
+                reply.error.clone_from(&reason);
+                if !matches!(dead_letter.what, Some(What::Passed(_))) {
+                    refused.push(pb::DeadLetter { reason, attempts: dead_letter.attempts.saturating_add(1), ..dead_letter });
+                }
+            }
+        }
+    }
+    // First remove the accepted dead letters, so that they are not sent again if a later step fails.
+    store.remove(&to_remove).await?;
+    store.put(refused).await?;
+    reply.next = last_key.filter(|_| has_more);
+    error.map_or(Ok(reply), Err)
+}
+
+/// Removes the dead letters of an endpoint up to the key `request.upto`, or all of them if there is no key. Returns the number removed.
+///
+/// # Errors
+/// Some dead letters may remain.
+pub async fn delete(store: &dyn DeadLetterStore, request: &api::ForgetDeadRequest) -> Result<u64, CallError> {
+    let page_request = |limit| pb::DeadRequest { endpoint: request.name.clone(), after: None, limit };
+    let mut remaining = store.read(page_request(0)).await?.count;
+    let mut deleted = 0;
+    loop {
+        let page = store.read(page_request(DEAD_LETTER_PAGE_SIZE)).await?;
+        let is_in_range =
+            |key: &pb::DeadKey| request.upto.as_ref().is_none_or(|upto| (key.time_ms, key.number) <= (upto.time_ms, upto.number));
+        let keys = page.letters.into_iter().filter_map(|dead_letter| dead_letter.key).filter(is_in_range);
+        let keys: Vec<_> = keys.take(usize::try_from(remaining).unwrap_or(usize::MAX)).collect();
+        let count = u64::try_from(keys.len()).unwrap_or(0);
+        if count == 0 {
+            return Ok(deleted);
+        }
+        store.remove(&keys).await?;
+        remaining = remaining.saturating_sub(count);
+        deleted += count;
+    }
+}

@@ -1,0 +1,335 @@
+//! Tells the daemons of a node which node is the *serving node*: the node that currently serves the cluster.
+//!
+//! The cluster daemon writes this into a file in the runtime folder, the *lease file*. Gateways run on every node and forward to the workers of the serving
+//! node. The other daemons work only on the serving node; on other nodes they are on standby.
+//!
+//! The cluster daemon renews the lease while it can reach a majority, or the serving node. A working daemon exits as soon as the lease
+//! expires, or if another node has been the serving node in the meantime, because its state may be outdated. A gateway exits when the cluster has
+//! dropped its sessions, because its clients have missed messages. After the restart the daemon reads the lease file again.
+//!
+//! A node without other nodes in its configuration has no lease file.
+
+use std::path::Path;
+use std::time::Duration;
+use std::{fs, io};
+
+use tokio::time::sleep;
+use wk_proto::peer::v1::Addresses;
+use wk_rpc::clock::monotonic_ms;
+use wk_types::Daemon;
+
+use super::Context;
+use crate::exit::{Exit, Failure};
+
+/// Name of the lease file in the runtime folder.
+const LEASE_FILE: &str = "home";
+/// Interval at which the lease file is read.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Lease that names the serving node of the cluster, and the role of this node.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct ServingLease {
+    /// Id of the serving node.
+    pub serving_node: u16,
+    /// Counter that increases each time the serving node changes.
+    pub serving_term: u64,
+    /// End of the lease. Until then this node is guaranteed to be the serving node, or to be connected to it.
+    /// The clock is [`monotonic_ms`], which all processes of a machine share.
+    pub expires_at_ms: u64,
+    /// Addresses of this node for clients, as its `/route` returns them.
+    pub client_addrs: Addresses,
+    /// Number of times that the cluster lost contact with this node and dropped the sessions of its clients.
+    pub session_losses: u32,
+    /// True when the serving node delivers to the gateway of this node, and the local disk is fast enough, so that clients can use this node.
+    pub can_deliver: bool,
+}
+
+impl ServingLease {
+    /// Reads the lease file. `None`: this node is alone, or the lease file cannot be read now.
+    pub fn read(runtime_dir: &Path) -> Option<Self> {
+        Self::try_read(runtime_dir).ok().flatten()
+    }
+
+    /// Like [`ServingLease::read`], but returns an error when the lease file cannot be read.
+    fn try_read(runtime_dir: &Path) -> io::Result<Option<Self>> {
+        match fs::read_to_string(runtime_dir.join(LEASE_FILE)) {
+            Ok(text) => Ok(Self::parse(&text)),
+            Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(err) => Err(err),
+        }
+    }
+
+    /// Parses the lease file. Add new lines only at the end, because daemons of an earlier release read the lease file too.
+    fn parse(text: &str) -> Option<Self> {
+        let mut lines = text.lines();
+        let serving_node = lines.next()?.parse().ok()?;
+        let mut next_line = || lines.next().unwrap_or_default().to_owned();
+        let client_addrs = Addresses { tcp: next_line(), ws: next_line(), wss: next_line(), tls: next_line(), intranet_tcp: next_line() };
+        let mut next_number = || next_line().parse().unwrap_or(0);
+        let serving_term = next_number();
+        let expires_at_ms = next_number();
+        let session_losses = u32::try_from(next_number()).unwrap_or(0);
+        // UNTIL 0.4: a cluster daemon of an earlier release does not write this field.
+        Some(Self { serving_node, serving_term, expires_at_ms, client_addrs, session_losses, can_deliver: next_line() != "0" })
+    }
+
+    /// Writes the lease file. `None`: this node is alone, so the lease file is removed.
+    ///
+    /// # Errors
+    /// The lease file could not be changed.
+    pub fn write(lease: Option<&Self>, runtime_dir: &Path) -> io::Result<()> {
+        let path = runtime_dir.join(LEASE_FILE);
+        let Some(Self { serving_node, serving_term, expires_at_ms, client_addrs, session_losses, can_deliver }) = lease else {
+            return match fs::remove_file(path) {
+                Err(err) if err.kind() != io::ErrorKind::NotFound => Err(err),
+                _ => Ok(()),
+            };
+        };
+        let Addresses { tcp, ws, wss, tls, intranet_tcp } = client_addrs;
+        let temp_path = path.with_extension("new");
+        let can_deliver = u8::from(*can_deliver);
+        fs::write(
+            &temp_path,
+            format!(
+                "{serving_node}\n{tcp}\n{ws}\n{wss}\n{tls}\n{intranet_tcp}\n{serving_term}\n{expires_at_ms}\n{session_losses}\n{can_deliver}\n"
+            ),
+        )?;
+        fs::rename(temp_path, path)
+    }
+
+    /// Returns the *term* of a daemon on node `local_id`: `session_losses` for a gateway, else `serving_term`. The daemon exits when it changes. `None`: it must stand by.
+    fn term_for(&self, daemon: Daemon, local_id: u16) -> Option<u64> {
+        let term = if daemon == Daemon::Gateway {
+            Some(self.session_losses.into())
+        } else {
+            (self.serving_node == local_id).then_some(self.serving_term)
+        };
+        term.filter(|_| self.is_valid())
+    }
+
+    /// True when node `local_id` is the serving node and its lease is valid.
+    pub fn is_held_by(&self, local_id: u16) -> bool {
+        self.serving_node == local_id && self.is_valid()
+    }
+
+    /// True when clients can log in at this node.
+    pub fn accepts_clients(&self) -> bool {
+        self.is_valid() && self.can_deliver
+    }
+
+    fn is_valid(&self) -> bool {
+        monotonic_ms() < self.expires_at_ms
+    }
+}
+
+impl Context {
+    /// Returns the lease. While its file cannot be read, for example because no descriptor is free, the last content stays valid until its lease expires.
+    fn current_lease(&self) -> Option<ServingLease> {
+        let mut last_lease = self.inner.last_lease.lock();
+        match ServingLease::try_read(self.runtime_dir()) {
+            Ok(lease) => *last_lease = lease,
+            Err(err) => tracing::debug!(%err, "cannot read the note about the home node: retrying soon"),
+        }
+        last_lease.clone()
+    }
+
+    /// Returns the term in which this daemon may work now. `Err`: it has to stand by.
+    fn current_term(&self) -> Result<u64, Box<ServingLease>> {
+        let Some(lease) = self.current_lease() else { return Ok(0) };
+        lease.term_for(self.instance().daemon, self.config().cluster.node_id).ok_or_else(|| Box::new(lease))
+    }
+
+    /// Waits for the activation, if the configuration names other nodes. Returns the lease if this daemon has to stand by, and `None` if it works.
+    ///
+    /// # Cancel safety
+    /// Safe.
+    pub async fn standby_lease(&self) -> Option<ServingLease> {
+        if !self.config().cluster.is_multi_node() {
+            return None;
+        }
+        self.shutdown_token().run_until_cancelled(self.activated()).await?;
+        self.try_begin_work().err().map(|lease| *lease)
+    }
+
+    /// Begins the work of this daemon, if it may work on this node.
+    ///
+    /// # Errors
+    /// The lease, if this daemon has to stand by.
+    pub fn try_begin_work(&self) -> Result<(), Box<ServingLease>> {
+        let term = self.current_term()?;
+        // Only the first term is recorded. If the term changes later, this process must exit.
+        self.inner.start_term.get_or_init(|| term);
+        Ok(())
+    }
+
+    /// Term in which this daemon began to work; 0 before.
+    pub fn start_term(&self) -> u64 {
+        self.inner.start_term.get().copied().unwrap_or(0)
+    }
+
+    /// Like [`Context::try_begin_work`], but after a reexec. `term` is the term in which the previous program began.
+    /// If that term is over, the process exits at once.
+    pub fn resume_after_reexec(&self, term: u64) {
+        if self.try_begin_work().is_err() || self.start_term() != term {
+            exit_superseded();
+        }
+    }
+
+    /// Waits while this daemon has nothing to do, because another node serves. True: this daemon may work now. False: it must stop.
+    ///
+    /// # Cancel safety
+    /// Safe.
+    pub async fn stand_by(&self) -> bool {
+        let mut reported_node = None;
+        self.set_ready();
+        while let Err(lease) = self.try_begin_work() {
+            if reported_node != Some(lease.serving_node) {
+                let text = match lease.serving_node {
+                    local_id if local_id == self.config().cluster.node_id => "ready: waits for a majority of the nodes".to_owned(),
+                    other if self.instance().daemon == Daemon::Gateway => {
+                        format!("ready: takes no clients, because node {other} is not heard")
+                    }
+                    other => format!("ready: keeps a copy, node {other} serves"),
+                };
+                tracing::info!(text, "there is nothing to do here now");
+                self.set_status(&text);
+                reported_node = Some(lease.serving_node);
+            }
+            if self.shutdown_token().run_until_cancelled(sleep(POLL_INTERVAL)).await.is_none() {
+                return false;
+            }
+        }
+        tracing::info!("there is work here from now on");
+        self.set_status("ready");
+        true
+    }
+
+    /// Completes when this daemon has begun to work and must now exit, because its lease has expired or its term is over.
+    ///
+    /// # Cancel safety
+    /// Safe.
+    pub(crate) async fn wait_superseded(&self) {
+        if !self.config().cluster.is_multi_node() {
+            std::future::pending::<()>().await;
+        }
+        loop {
+            sleep(POLL_INTERVAL).await;
+            if self.inner.start_term.get().is_some_and(|term| self.current_term().as_ref() != Ok(term)) {
+                return;
+            }
+        }
+    }
+}
+
+/// Exits at once, without a drain, because the lease has expired or the term is over.
+/// Items in flight can no longer be stored, and clients have missed messages.
+#[expect(clippy::exit, reason = "nothing that is left here may be finished")]
+pub(crate) fn exit_superseded() -> ! {
+    tracing::warn!("the cluster has continued without this node: this daemon restarts, and its clients connect again");
+    std::process::exit(Exit::Superseded.code().into())
+}
+
+/// Runs a daemon while its node is the serving node. Before that, the daemon stands by.
+///
+/// # Errors
+/// The errors of `main`.
+pub async fn run_on_serving_node<F, Fut>(context: Context, main: F) -> Result<(), Failure>
+where
+    F: FnOnce(Context) -> Fut,
+    Fut: Future<Output = Result<(), Failure>>,
+{
+    if context.standby_lease().await.is_some() && !context.stand_by().await {
+        return Ok(());
+    }
+    Box::pin(main(context)).await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use wk_config::{Config, Secret};
+
+    use super::*;
+    use crate::launch::Launch;
+
+    fn new_lease(serving_node: u16, serving_term: u64, expires_at_ms: u64) -> ServingLease {
+        let client_addrs = Addresses { tcp: "10.0.0.1:5100".into(), ws: "ws://10.0.0.1:5200".into(), ..Addresses::default() };
+        ServingLease { serving_node, serving_term, expires_at_ms, client_addrs, session_losses: 0, can_deliver: true }
+    }
+
+    #[test]
+    fn lease_file_round_trips_and_is_removed() {
+        let folder = tempfile::tempdir().unwrap();
+        assert_eq!(ServingLease::read(folder.path()), None);
+        ServingLease::write(Some(&new_lease(1001, 3, 9)), folder.path()).unwrap();
+        assert_eq!(ServingLease::read(folder.path()), Some(new_lease(1001, 3, 9)));
+        ServingLease::write(None, folder.path()).unwrap();
+        ServingLease::write(None, folder.path()).unwrap();
+        assert_eq!(ServingLease::read(folder.path()), None);
+    }
+
+    #[test]
+    fn lease_file_is_compatible_with_earlier_release() {
+        let folder = tempfile::tempdir().unwrap();
+        fs::write(folder.path().join(LEASE_FILE), "1001\n10.0.0.1:5100\nws://10.0.0.1:5200\n\n\n\n").unwrap();
+        assert_eq!(ServingLease::read(folder.path()), Some(new_lease(1001, 0, 0)));
+        ServingLease::write(Some(&new_lease(1001, 3, 9)), folder.path()).unwrap();
+        let text = fs::read_to_string(folder.path().join(LEASE_FILE)).unwrap();
+        assert!(text.starts_with("1001\n10.0.0.1:5100\nws://10.0.0.1:5200\n\n\n\n"), "that release reads the same there: {text}");
+    }
+
+    #[test]
+    fn gateway_term_depends_only_on_session_losses() {
+        let valid_until = monotonic_ms() + 60_000;
+        let term_for = |daemon, lease: &ServingLease| lease.term_for(daemon, 7);
+        for other in [new_lease(8, 3, valid_until), new_lease(7, 3, valid_until)] {
+            assert_eq!(term_for(Daemon::Gateway, &other), Some(0), "whichever node serves");
+            assert_eq!(term_for(Daemon::Gateway, &ServingLease { session_losses: 2, ..other }), Some(2));
+        }
+        assert_eq!(
+            (term_for(Daemon::Api, &new_lease(8, 3, valid_until)), term_for(Daemon::Api, &new_lease(7, 3, valid_until))),
+            (None, Some(3))
+        );
+        assert_eq!(term_for(Daemon::Gateway, &new_lease(8, 3, 1)), None, "no node that serves was heard for long");
+    }
+
+    #[tokio::test]
+    async fn daemon_works_only_while_its_node_serves() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut config = Config::default();
+        (config.cluster.node_id, config.cluster.token) = (7, Secret::new("sixteen letters."));
+        let launch = Launch::in_dir("api@0".parse().unwrap(), Arc::new(config), folder.path()).unwrap();
+        let context = Context::new(launch, &[], None);
+        context.activate_and_admit().await;
+        let write_lease = |lease: &ServingLease| ServingLease::write(Some(lease), folder.path()).unwrap();
+        let valid_until = monotonic_ms() + 60_000;
+
+        write_lease(&new_lease(8, 1, 0));
+        assert_eq!(context.standby_lease().await, Some(new_lease(8, 1, 0)));
+        let standby = tokio::spawn({
+            let context = context.clone();
+            async move { context.stand_by().await }
+        });
+        write_lease(&new_lease(7, 2, 1));
+        sleep(3 * POLL_INTERVAL).await;
+        assert!(!standby.is_finished(), "its time is over");
+        write_lease(&new_lease(7, 2, valid_until));
+        assert!(standby.await.unwrap());
+
+        let superseded = tokio::spawn({
+            let context = context.clone();
+            async move { context.wait_superseded().await }
+        });
+        write_lease(&new_lease(7, 2, valid_until + 1));
+        sleep(3 * POLL_INTERVAL).await;
+        assert!(!superseded.is_finished(), "the time was prolonged");
+        fs::remove_file(folder.path().join(LEASE_FILE)).unwrap();
+        fs::create_dir(folder.path().join(LEASE_FILE)).unwrap();
+        sleep(3 * POLL_INTERVAL).await;
+        assert!(!superseded.is_finished(), "what cannot be read says nothing new");
+        fs::remove_dir(folder.path().join(LEASE_FILE)).unwrap();
+        write_lease(&new_lease(7, 4, valid_until));
+        superseded.await.unwrap();
+    }
+}

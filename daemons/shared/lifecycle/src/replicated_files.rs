@@ -1,0 +1,95 @@
+//! Replicates the files that a daemon needs when another node becomes the serving node: operator accounts, their audit log, and plugin settings.
+//!
+//! The serving node sends them ([`sender`]), and every other node keeps a replica ([`receiver`]). A change is copied within a second. If the serving node dies, its
+//! last changes may be lost.
+
+mod receiver;
+mod sender;
+
+use std::collections::BTreeMap;
+use std::fs::{self, Metadata};
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+use std::thread;
+
+use tokio::runtime::Builder;
+use wk_proto::link::v1::FileState;
+use wk_proto::link::v1::files_server::FilesServer;
+use wk_rpc::TableWatch;
+use wk_types::Daemon;
+
+pub use receiver::FileFollower;
+pub use sender::FilesService;
+
+type FileStates = BTreeMap<String, FileState>;
+
+/// Files of one daemon. Files whose names end with `lock` or `.new`, or begin with a dot, are not copied.
+#[derive(Debug, Clone)]
+pub struct ReplicatedFiles {
+    /// Daemon that owns the files.
+    pub daemon: Daemon,
+    /// Folder of the files. Files in its subfolders belong to them, too.
+    pub folder: PathBuf,
+    /// Id of this node.
+    pub node: u16,
+    /// Names of append-only files. Only the appended part is copied, unless the file was replaced.
+    pub append_only: &'static [&'static str],
+    /// Name of the file with chart data, which changes all the time.
+    /// It is copied only every few minutes, so recent data is lost if the serving node dies.
+    pub charts_file: &'static str,
+    /// True: local files that the serving node does not have are deleted. False: only files that were copied from another node are ever deleted.
+    pub delete_extraneous: bool,
+}
+
+impl ReplicatedFiles {
+    /// Returns the service of the link socket that sends the files to other nodes.
+    pub fn into_service(self) -> FilesServer<FilesService> {
+        FilesServer::new(FilesService(self))
+    }
+
+    /// Keeps the folder equal to that of the serving node.
+    ///
+    /// # Errors
+    /// The thread cannot be started.
+    pub fn follow(self, table: TableWatch) -> io::Result<FileFollower> {
+        FileFollower::start(self, table)
+    }
+
+    /// Returns the files of one folder, and its subfolders with the time of their last change.
+    fn list_folder(&self, subfolder: &str) -> io::Result<(FileStates, Vec<(String, i64)>)> {
+        let (mut files, mut folders) = (FileStates::new(), Vec::new());
+        for entry in fs::read_dir(self.folder.join(subfolder))? {
+            let entry = entry?;
+            let Ok(name) = entry.file_name().into_string() else { continue };
+            let metadata = match entry.metadata() {
+                Err(err) if err.kind() == io::ErrorKind::NotFound => continue,
+                metadata => metadata?,
+            };
+            if metadata.is_dir() {
+                folders.push((name, file_state(self.node, &metadata).changed_ns / 1_000_000));
+            } else if !name.ends_with("lock") && !name.ends_with(".new") && !name.starts_with('.') {
+                files.insert(format!("{subfolder}{name}"), file_state(self.node, &metadata));
+            }
+        }
+        Ok((files, folders))
+    }
+}
+
+fn file_state(node: u16, metadata: &Metadata) -> FileState {
+    let changed_ns = metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec());
+    FileState { node: node.into(), inode: metadata.ino(), changed_ns, bytes: metadata.len() }
+}
+
+/// Runs file operations on a separate thread, so that they block no request.
+fn spawn_on_thread(work: impl Future<Output = ()> + Send + 'static) -> io::Result<()> {
+    // Create the runtime on the new thread. Otherwise a failed spawn would drop it here, which panics in async code.
+    let run = move || match Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime.block_on(work),
+        Err(err) => tracing::warn!(%err, "files are not replicated: cannot create a runtime"),
+    };
+    thread::Builder::new().name("files".into()).spawn(run).map(drop)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,164 @@
+//! Receives the files of the serving node.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
+use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use wk_proto::link::v1 as pb;
+use wk_proto::link::v1::files_client::FilesClient;
+use wk_rpc::backoff::Backoff;
+use wk_rpc::dial::{DialOptions, dial_with};
+use wk_rpc::{Table, TableWatch};
+use wk_telemetry::LogRateLimiter;
+
+use super::{ReplicatedFiles, spawn_on_thread};
+
+/// A connection that is silent for this time is replaced.
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Minimum interval between two warnings that files cannot be written.
+const WARN_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Replicates the files until it is stopped.
+#[derive(Debug)]
+pub struct FileFollower {
+    cancel: CancellationToken,
+    done_rx: oneshot::Receiver<()>,
+}
+
+impl FileFollower {
+    pub(super) fn start(files: ReplicatedFiles, table: TableWatch) -> io::Result<Self> {
+        let (cancel, (done_tx, done_rx), receiver) = (CancellationToken::new(), oneshot::channel(), FileReceiver::new(files));
+        let cancelled = cancel.clone();
+        spawn_on_thread(async move {
+            // Dropped when the thread is done, which [`FileFollower::stop`] waits for.
+            let _done_tx = done_tx;
+            cancelled.run_until_cancelled(receiver.follow(table)).await;
+        })?;
+        Ok(Self { cancel, done_rx })
+    }
+
+    /// Stops the replication. When this returns, nothing is written any more.
+    pub async fn stop(self) {
+        self.cancel.cancel();
+        drop(self.done_rx.await);
+    }
+}
+
+/// Files that came from other nodes.
+pub(super) struct FileReceiver {
+    files: ReplicatedFiles,
+    received: HashMap<String, pb::FileState>,
+    /// File that is not complete yet.
+    partial: Option<(String, File)>,
+}
+
+impl FileReceiver {
+    pub(super) fn new(files: ReplicatedFiles) -> Self {
+        let local_files = files.list_folder("").ok().filter(|_| files.delete_extraneous).map(|(states, _)| states).unwrap_or_default();
+        // The default state matches no node, so the serving node sends each of these files again or deletes it.
+        let received = local_files.into_keys().map(|name| (name, pb::FileState::default())).collect();
+        Self { files, received, partial: None }
+    }
+
+    /// Cancel-safe: a part is written completely or not at all.
+    async fn follow(mut self, mut table: TableWatch) -> Infallible {
+        let mut backoff = Backoff::default();
+        let warn_limit = LogRateLimiter::every(WARN_INTERVAL);
+        let daemon = self.files.daemon;
+        // Nodes with a replica see the daemons of the serving node in their table.
+        let find_source = move |table: &Table| {
+            let found = table.rows_on_all_nodes(daemon).find(|(addr, row)| !addr.is_local() && row.is_dialable());
+            found.map(|(_, row)| (row.incarnation, row.link_socket.clone()))
+        };
+        loop {
+            let source = table.wait_for(find_source).await;
+            let mut table_watch = table.clone();
+            // Cancel-safe: each part of a file is written completely or not at all.
+            tokio::select! {
+                result = self.follow_source(&source.1, &mut backoff) => if let Err(err) = result {
+                    tracing::debug!(%err, "replication of files from the home node failed: retrying soon");
+                    if err.raw_os_error().is_some() && let Some(suppressed) = warn_limit.check() {
+                        tracing::warn!(
+                            %err, folder = %self.files.folder.display(), suppressed,
+                            "cannot write replicated files: operators' changes will be missing after a failover"
+                        );
+                    }
+                },
+                () = table_watch.wait_for(|table| (find_source(table).as_ref() != Some(&source)).then_some(())) => {}
+            }
+            sleep(backoff.next_delay()).await;
+        }
+    }
+
+    async fn follow_source(&mut self, socket: &Path, backoff: &mut Backoff) -> io::Result<()> {
+        self.partial = None;
+        let options = DialOptions { keep_alive: Some((KEEP_ALIVE_TIMEOUT, KEEP_ALIVE_TIMEOUT)), response_timeout: None };
+        let channel = dial_with(socket, options).await.map_err(io::Error::other)?;
+        let request = pb::FollowFilesRequest { have: self.received.clone() };
+        let mut parts = FilesClient::new(channel).follow(request).await.map_err(io::Error::other)?.into_inner();
+        while let Some(part) = parts.message().await.map_err(io::Error::other)? {
+            self.apply(part)?;
+            backoff.reset();
+        }
+        Ok(())
+    }
+
+    pub(super) fn apply(&mut self, part: pb::FilePart) -> io::Result<()> {
+        let (path, temp_path) = (self.path(&part.name)?, self.path(&format!("{}.new", part.name))?);
+        let Some(state) = part.state else {
+            // Files that exist only on this node stay.
+            return match self.received.remove(&part.name).map(|_| fs::remove_file(path)) {
+                Some(Err(err)) if err.kind() != io::ErrorKind::NotFound => Err(err),
+                _ => Ok(()),
+            };
+        };
+        let is_complete = part.at + part.data.len() as u64 == state.bytes;
+        if part.at == 0 {
+            DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(&self.files.folder))?;
+            let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;
+            self.partial = Some((part.name.clone(), file));
+        }
+        match self.partial.take_if(|(name, _)| *name == part.name) {
+            Some((name, file)) => {
+                file.write_all_at(&part.data, part.at)?;
+                if is_complete {
+                    file.sync_all()?;
+                    fs::rename(temp_path, &path)?;
+                    File::open(path.parent().unwrap_or(&self.files.folder))?.sync_all()?;
+                } else {
+                    self.partial = Some((name, file));
+                }
+            }
+            None => {
+                // Append to a file that has grown. Remove it from `have` until the write succeeds, so that the whole file is requested again after an
+                // error.
+                let previous = self.received.remove(&part.name);
+                let file = OpenOptions::new().write(true).open(&path)?;
+                if file.metadata()?.len() < part.at {
+                    return Err(io::Error::other("a file is shorter than it was"));
+                }
+                file.write_all_at(&part.data, part.at)?;
+                if let Some(previous) = previous.filter(|_| !is_complete) {
+                    self.received.insert(part.name.clone(), previous);
+                }
+            }
+        }
+        if is_complete {
+            self.received.insert(part.name, state);
+        }
+        Ok(())
+    }
+
+    /// Returns the path of a file. The name comes from another process, so it must not point outside the folder.
+    fn path(&self, name: &str) -> io::Result<PathBuf> {
+        let is_inside = !name.is_empty() && Path::new(name).components().all(|part| matches!(part, Component::Normal(_)));
+        if is_inside { Ok(self.files.folder.join(name)) } else { Err(io::ErrorKind::InvalidInput.into()) }
+    }
+}

@@ -1,0 +1,146 @@
+//! Sends the files of the serving node: `wk.link.v1.Files` (`proto/wk/link/v1/files.proto`).
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status};
+use wk_proto::link::v1 as pb;
+use wk_proto::link::v1::files_server;
+use wk_rpc::clock::unix_ms;
+
+use super::{FileStates, ReplicatedFiles, file_state, spawn_on_thread};
+
+/// Interval at which the files are checked for changes.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Minimum interval between two copies of the charts.
+const CHARTS_INTERVAL: Duration = Duration::from_secs(300);
+/// Maximum size of a part of a file. Unit: bytes.
+const PART_BYTES: usize = 256 << 10;
+/// A folder can change twice within the resolution of its time stamp. So a listing is reused only if it was made at least this long after the last
+/// change. Unit: ms.
+const MTIME_RESOLUTION_MS: i64 = 1_000;
+
+/// Service that sends the files.
+#[derive(Debug, Clone)]
+pub struct FilesService(pub(super) ReplicatedFiles);
+
+#[tonic::async_trait]
+impl files_server::Files for FilesService {
+    type FollowStream = ReceiverStream<Result<pb::FilePart, Status>>;
+
+    async fn follow(&self, request: Request<pb::FollowFilesRequest>) -> Result<Response<Self::FollowStream>, Status> {
+        let (out, parts) = mpsc::channel(4);
+        let sender =
+            FileSender { files: self.0.clone(), peer_files: request.into_inner().have, listings: HashMap::new(), charts_sent_at: None };
+        // The thread ends when the caller disconnects.
+        spawn_on_thread(sender.run(out)).map_err(|err| Status::unavailable(err.to_string()))?;
+        Ok(Response::new(ReceiverStream::new(parts)))
+    }
+}
+
+/// State of one caller.
+struct FileSender {
+    files: ReplicatedFiles,
+    /// Files that the caller has.
+    peer_files: HashMap<String, pb::FileState>,
+    /// Listings of subfolders, with the time of the folder's last change. Unit: ms since 1970.
+    listings: HashMap<String, (i64, FileStates)>,
+    /// Time at which the charts were last sent.
+    charts_sent_at: Option<Instant>,
+}
+
+impl FileSender {
+    async fn run(mut self, out: mpsc::Sender<Result<pb::FilePart, Status>>) {
+        loop {
+            if let Err(err) = self.send_changes(&out).await {
+                tracing::debug!(%err, "replication of files to another node has ended");
+                drop(out.try_send(Err(Status::unavailable(err.to_string()))));
+                return;
+            }
+            // Cancel-safe: both futures only wait.
+            tokio::select! {
+                () = out.closed() => return,
+                () = sleep(POLL_INTERVAL) => {}
+            }
+        }
+    }
+
+    async fn send_changes(&mut self, out: &mpsc::Sender<Result<pb::FilePart, Status>>) -> io::Result<()> {
+        let current = self.list()?;
+        let deleted: Vec<String> = self.peer_files.keys().filter(|name| !current.contains_key(*name)).cloned().collect();
+        for name in deleted {
+            self.peer_files.remove(&name);
+            send(out, pb::FilePart { name, ..pb::FilePart::default() }).await?;
+        }
+        let charts_due = self.charts_sent_at.is_none_or(|sent_at| sent_at.elapsed() >= CHARTS_INTERVAL);
+        let needs_sending = |(name, state): &(String, pb::FileState)| {
+            self.peer_files.get(name) != Some(state) && (charts_due || name != self.files.charts_file)
+        };
+        let mut changed: Vec<_> = current.into_iter().filter(needs_sending).collect();
+        // Small files first, so that passwords and permissions do not wait for large files.
+        changed.sort_by_key(|(_, state)| state.bytes);
+        for (name, _) in changed {
+            self.send_file(name, out).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends the current content of one file.
+    async fn send_file(&mut self, name: String, out: &mpsc::Sender<Result<pb::FilePart, Status>>) -> io::Result<()> {
+        let file = match File::open(self.files.folder.join(&name)) {
+            // The next round finds that the file is gone or replaced.
+            Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(()),
+            file => file?,
+        };
+        let state = file_state(self.files.node, &file.metadata()?);
+        let previous = self
+            .peer_files
+            .get(&name)
+            .filter(|previous| (previous.node, previous.inode) == (state.node, state.inode) && previous.bytes < state.bytes);
+        let mut offset = previous.filter(|_| self.files.append_only.contains(&name.as_str())).map_or(0, |previous| previous.bytes);
+        loop {
+            let mut data = vec![0; usize::try_from(state.bytes - offset).unwrap_or(PART_BYTES).min(PART_BYTES)];
+            file.read_exact_at(&mut data, offset)?;
+            let next_offset = offset + data.len() as u64;
+            send(out, pb::FilePart { name: name.clone(), state: Some(state), at: offset, data: data.into() }).await?;
+            offset = next_offset;
+            if offset == state.bytes {
+                break;
+            }
+        }
+        if name == self.files.charts_file {
+            self.charts_sent_at = Some(Instant::now());
+        }
+        self.peer_files.insert(name, state);
+        Ok(())
+    }
+
+    /// Returns all files. A subfolder is listed again only when a file in it was added, removed or replaced.
+    fn list(&mut self) -> io::Result<FileStates> {
+        let (mut all, folders) = self.files.list_folder("")?;
+        for (name, changed_ms) in folders {
+            let cached = self.listings.get(&name).filter(|(at_ms, _)| *at_ms == changed_ms);
+            let file_states = match cached {
+                Some((_, file_states)) => file_states.clone(),
+                None => {
+                    let (file_states, now_ms) = (self.files.list_folder(&format!("{name}/"))?.0, unix_ms());
+                    let is_stable = (changed_ms + MTIME_RESOLUTION_MS..).contains(&now_ms);
+                    self.listings.insert(name, (if is_stable { changed_ms } else { 0 }, file_states.clone()));
+                    file_states
+                }
+            };
+            all.extend(file_states);
+        }
+        Ok(all)
+    }
+}
+
+async fn send(out: &mpsc::Sender<Result<pb::FilePart, Status>>, part: pb::FilePart) -> io::Result<()> {
+    out.send(Ok(part)).await.map_err(|_| io::ErrorKind::BrokenPipe.into())
+}

@@ -1,0 +1,166 @@
+//! Tests the replication of files from a serving node to another node, over a real socket.
+
+use std::fs::{self, OpenOptions};
+use std::io::Write as _;
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::net::UnixListener;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use tempfile::TempDir;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::{Duration, Instant, sleep};
+use tonic::service::Routes;
+use wk_proto::cluster::v1::ClusterTable;
+use wk_proto::node::v1 as pb;
+use wk_rpc::{ServeOptions, Table, TableWatch};
+use wk_types::Daemon;
+
+use super::ReplicatedFiles;
+use super::receiver::FileReceiver;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A serving node.
+struct FakeServingNode {
+    id: u16,
+    data: TempDir,
+    server: JoinHandle<()>,
+}
+
+impl FakeServingNode {
+    fn start(id: u16, files: &[(&str, &str)]) -> Self {
+        let data = tempfile::tempdir().unwrap();
+        for (name, content) in files {
+            write_file(data.path(), name, content);
+        }
+        let server = serve(id, data.path());
+        Self { id, data, server }
+    }
+
+    fn node_table(&self) -> pb::Table {
+        let link_socket = self.data.path().join("link.sock").display().to_string();
+        let (name, state) = ("api@0".into(), pb::State::Ready.into());
+        let api = pb::Instance { name, generation: 1, incarnation: u64::from(self.id) + 7, state, link_socket, ..Default::default() };
+        pb::Table { epoch: 1, node_id: self.id.into(), instances: vec![api], ..Default::default() }
+    }
+}
+
+fn serve(id: u16, data: &Path) -> JoinHandle<()> {
+    let socket = data.join("link.sock");
+    drop(fs::remove_file(&socket));
+    let listener = UnixListener::bind(socket).unwrap();
+    let routes = Routes::new(replicated_files(id, data).into_service());
+    tokio::spawn(async move { wk_rpc::serve(listener, routes, ServeOptions::default(), std::future::pending()).await.unwrap() })
+}
+
+fn replicated_files(node: u16, data: &Path) -> ReplicatedFiles {
+    ReplicatedFiles {
+        daemon: Daemon::Api,
+        folder: data.join("api"),
+        node,
+        append_only: &["ledger"],
+        charts_file: "past",
+        delete_extraneous: false,
+    }
+}
+
+fn write_file(data: &Path, name: &str, content: &str) {
+    let path = data.join("api").join(name);
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    let temp_path = path.with_extension("new");
+    fs::write(&temp_path, content).unwrap();
+    fs::rename(temp_path, path).unwrap();
+}
+
+/// Creates a node table in which `serving` is the serving node.
+fn table(previous: &Table, serving: &FakeServingNode) -> Arc<Table> {
+    let local = pb::Table { epoch: 1, node_id: 1002, ..Default::default() };
+    let cluster = ClusterTable { epoch: previous.epoch + 1, nodes: vec![serving.node_table()], ..Default::default() };
+    Arc::new(Table::merged(local, cluster, previous))
+}
+
+async fn wait_until(description: &str, condition: impl Fn() -> bool) {
+    let started_at = Instant::now();
+    while !condition() {
+        assert!(started_at.elapsed() < TIMEOUT, "{description}");
+        sleep(Duration::from_millis(10)).await;
+    }
+}
+
+fn read_file(data: &Path, name: &str) -> Option<String> {
+    fs::read_to_string(data.join("api").join(name)).ok()
+}
+
+#[tokio::test]
+async fn follower_replicates_files_across_failover() {
+    let long = "a line\n".repeat(100_000);
+    let first = FakeServingNode::start(
+        1001,
+        &[("operators", "ann"), ("erased/1f.json", "{}"), ("ledger", &long), ("erased/lock", ""), ("gone", "x")],
+    );
+    let follower_dir = tempfile::tempdir().unwrap();
+    for name in ["operators", "erased/2a.json"] {
+        write_file(follower_dir.path(), name, "mine");
+    }
+    let (table_tx, table_rx) = watch::channel(table(&Table::default(), &first));
+    let follower = replicated_files(1002, follower_dir.path()).follow(TableWatch::from_channel(table_rx)).unwrap();
+    let has = |name: &'static str, expected: &str| read_file(follower_dir.path(), name).as_deref() == Some(expected);
+    wait_until("all files", || has("operators", "ann") && has("erased/1f.json", "{}") && has("ledger", &long) && has("gone", "x")).await;
+    assert!(has("erased/2a.json", "mine"), "what this node alone has stays");
+    assert_eq!(read_file(follower_dir.path(), "erased/lock"), None);
+    let mode = |name: &str| fs::metadata(follower_dir.path().join("api").join(name)).unwrap().permissions().mode() & 0o777;
+    assert_eq!((mode("operators"), mode("ledger")), (0o600, 0o600));
+
+    let audit_log = follower_dir.path().join("api/ledger");
+    let old_handle = OpenOptions::new().read(true).open(&audit_log).unwrap();
+    OpenOptions::new().append(true).open(first.data.path().join("api/ledger")).unwrap().write_all(b"another\n").unwrap();
+    write_file(first.data.path(), "operators", "ann and ben");
+    write_file(first.data.path(), "erased/3b.json", "{}");
+    fs::remove_file(first.data.path().join("api/gone")).unwrap();
+    let longer = format!("{long}another\n");
+    wait_until("changes", || has("operators", "ann and ben") && has("erased/3b.json", "{}") && has("ledger", &longer)).await;
+    wait_until("an end", || read_file(follower_dir.path(), "gone").is_none()).await;
+    assert_eq!(old_handle.metadata().unwrap().len(), longer.len() as u64, "only the end was sent");
+
+    // Another node, with different files, becomes the serving node.
+    first.server.abort();
+    let second = FakeServingNode::start(1003, &[("operators", "eve")]);
+    let next = table(&table_tx.borrow().clone(), &second);
+    table_tx.send_replace(next);
+    wait_until("files of the next one", || has("operators", "eve")).await;
+    follower.stop().await;
+    write_file(second.data.path(), "operators", "late");
+    assert!(has("operators", "eve"), "nothing is written when this node serves");
+    second.server.abort();
+}
+
+#[tokio::test]
+async fn delete_extraneous_removes_local_only_files() {
+    let first = FakeServingNode::start(1001, &[("a.json", "set")]);
+    let follower_dir = tempfile::tempdir().unwrap();
+    for name in ["a.json", "removed.json"] {
+        write_file(follower_dir.path(), name, "old");
+    }
+    let (_table_tx, table_rx) = watch::channel(table(&Table::default(), &first));
+    let replica = ReplicatedFiles { delete_extraneous: true, ..replicated_files(1002, follower_dir.path()) };
+    let follower = replica.follow(TableWatch::from_channel(table_rx)).unwrap();
+    wait_until("the same files", || {
+        read_file(follower_dir.path(), "a.json").as_deref() == Some("set") && read_file(follower_dir.path(), "removed.json").is_none()
+    })
+    .await;
+    follower.stop().await;
+    first.server.abort();
+}
+
+#[test]
+fn rejects_names_outside_the_folder() {
+    let dir = tempfile::tempdir().unwrap();
+    for name in ["", "/etc/x", "../x", "erased/../../x"] {
+        let state = Some(wk_proto::link::v1::FileState { bytes: 1, ..Default::default() });
+        let part = wk_proto::link::v1::FilePart { name: name.into(), state, at: 0, data: "x".into() };
+        assert!(FileReceiver::new(replicated_files(1002, dir.path())).apply(part).is_err(), "{name}");
+    }
+    assert_eq!(fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path()).collect::<Vec<PathBuf>>(), Vec::<PathBuf>::new());
+}

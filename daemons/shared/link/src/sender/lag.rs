@@ -1,0 +1,85 @@
+//! Detects a process on another node that does not get its items fast enough, because the network between the nodes is too slow. No I/O.
+//!
+//! Only time with a connection counts, because a backlog from an outage is sent soon after the connection returns.
+
+use std::time::Duration;
+
+use super::stream::STALL_CHECK_INTERVAL;
+use crate::ring::{Position, Ring};
+
+/// A process is reported after it was behind for this time, and again after each further period of this length.
+const LAG_MAX: Duration = Duration::from_secs(20);
+
+/// Measures how far a process is behind.
+#[derive(Debug, Default)]
+pub(super) struct LagDetector {
+    /// End position of the ring when the measurement began. All items that were waiting at that time have lower positions.
+    end: Position,
+    /// Maximum number of waiting items since then.
+    backlog_max: usize,
+    lag: Duration,
+}
+
+impl LagDetector {
+    /// Counts one tick. Returns the time for which items have waited, if it must be reported now.
+    pub(super) fn tick(&mut self, ring: &Ring) -> Option<Duration> {
+        let backlog = ring.len();
+        self.backlog_max = self.backlog_max.max(backlog);
+        let is_catching_up = 2 * backlog <= self.backlog_max;
+        if is_catching_up || ring.first() >= self.end {
+            *self = Self { end: ring.end(), backlog_max: backlog, lag: Duration::ZERO };
+            return None;
+        }
+        self.lag += STALL_CHECK_INTERVAL;
+        self.lag.as_millis().is_multiple_of(LAG_MAX.as_millis()).then_some(self.lag)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use wk_types::Bucket;
+
+    use super::*;
+    use crate::inbox::Report;
+    use crate::item::Kind;
+    use crate::ring::{Completion, Keep, Outgoing};
+
+    /// Simulates a link with a backlog of `backlog` items. In each tick, `pushed_per_tick` items are added and the gateway receives `received_per_tick` items.
+    /// Returns the delay of each report, in seconds.
+    fn reported_lags_s(backlog: usize, pushed_per_tick: usize, received_per_tick: u64) -> Vec<u64> {
+        let mut ring = Ring::default();
+        let mut detector = LagDetector::default();
+        let mut lags_s = Vec::new();
+        let push = |ring: &mut Ring, count| {
+            for _ in 0..count {
+                let body = Bytes::from_static(b"text");
+                ring.push(Outgoing { bucket: Bucket::default(), kind: Kind::RecvOut, body, keep: Keep::UntilReceived }, Completion::Ignore);
+            }
+        };
+        push(&mut ring, backlog);
+        for _ in 0..60 {
+            push(&mut ring, pushed_per_tick);
+            let end = (ring.first() + received_per_tick).min(ring.end());
+            while ring.first() < end {
+                // Two batches are in flight.
+                while ring.next_batch().is_some() {}
+                ring.on_report(&Report { received: end - 1, settled: Vec::new(), failed: Vec::new() }, &mut Vec::new());
+            }
+            lags_s.extend(detector.tick(&ring).map(|time| time.as_secs()));
+        }
+        lags_s
+    }
+
+    #[test]
+    fn slow_network_is_reported_but_busy_link_is_not() {
+        let never: [u64; 0] = [];
+        assert_eq!(reported_lags_s(0, 0, 0), never, "nothing waits");
+        assert_eq!(reported_lags_s(0, 900, 900), never, "all arrives at once");
+        assert_eq!(reported_lags_s(20_000, 900, 2_000), never, "it gets better");
+        assert_eq!(reported_lags_s(20_000, 900, 900), never, "all arrives within some seconds");
+        assert_eq!(reported_lags_s(60_000, 9_000, 9_000), never, "more waits, and all arrives soon");
+        assert_eq!(reported_lags_s(60_000, 900, 900), [20], "all arrives, late");
+        assert_eq!(reported_lags_s(1, 0, 0), [20], "nothing arrives");
+    }
+}

@@ -1,0 +1,435 @@
+//! Minimal models of gateways, user workers and channel workers. They do only what is needed to check the delivery guarantees.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use wk_types::{Bucket, ConnId, Daemon, NodeId, Pool, ProcessAddr};
+
+use super::Protection;
+use super::log::LogWrite;
+use super::process::{CHANNELS, Effect, Io, ItemBody, Peer, Pid, channel_bucket_for};
+use super::simulator::{LOAD_DURATION, MS, Simulator, Violation};
+use crate::gateways::{GatewayIncarnation, Gateways, SessionFilter};
+use crate::item::Kind;
+use crate::ring::Position;
+use crate::routes::ResponseValidity;
+
+const USER: Daemon = Daemon::Worker(Pool::User);
+const CHANNEL: Daemon = Daemon::Worker(Pool::Channel);
+
+/// A write without a response is retried after this time.
+const WRITE_TIMEOUT: u64 = 300 * MS;
+
+pub(super) enum Role {
+    Gateway(Gateway),
+    UserWorker(UserWorker),
+    ChannelWorker(ChannelWorker),
+}
+
+impl Role {
+    pub(super) fn new(pid: Pid) -> Self {
+        match pid.daemon {
+            Daemon::Gateway => Self::Gateway(Gateway::default()),
+            USER => Self::UserWorker(UserWorker::default()),
+            _ => Self::ChannelWorker(ChannelWorker::default()),
+        }
+    }
+
+    pub(super) fn apply_table(&mut self, io: &mut Io) {
+        match self {
+            Self::Gateway(_) => {}
+            Self::UserWorker(user) => user.apply_table(io),
+            Self::ChannelWorker(channel) => channel.apply_table(io),
+        }
+    }
+
+    /// Handles the first connection of a sender.
+    pub(super) fn on_new_sender(&mut self, (addr, daemon, incarnation): Peer) {
+        if let (Self::UserWorker(user), Daemon::Gateway) = (self, daemon) {
+            let filter = user.gateways.on_new_incarnation(GatewayIncarnation { addr, incarnation });
+            user.remove_stale(filter);
+        }
+    }
+
+    /// Number of logins and messages without a response.
+    pub(super) fn pending_requests(&self) -> usize {
+        let Self::Gateway(gateway) = self else { return 0 };
+        gateway.clients.values().map(|client| client.in_flight.len() + usize::from(client.session.key == 0)).sum()
+    }
+
+    /// Handles an item at a worker.
+    pub(super) fn on_item(&mut self, io: &mut Io, (addr, _, incarnation): Peer, token: u64, kind: Kind, body: ItemBody) {
+        match self {
+            Self::Gateway(_) => {}
+            Self::UserWorker(user) => user.on_item(io, &UserItem { from: GatewayIncarnation { addr, incarnation }, token, kind, body }),
+            Self::ChannelWorker(channel) => channel.on_item(io, token, body),
+        }
+    }
+
+    /// Handles an item at a gateway.
+    pub(super) fn on_gateway_item(&mut self, io: &mut Io, from: ProcessAddr, kind: Kind, body: ItemBody, disabled: Option<Protection>) {
+        if let Self::Gateway(gateway) = self {
+            gateway.on_gateway_item(io, from, kind, body, disabled);
+        }
+    }
+}
+
+/// Clients of a gateway.
+#[derive(Default)]
+pub(super) struct Gateway {
+    clients: BTreeMap<ConnId, Client>,
+    /// True when the clients of this gateway have missed a message.
+    pub(super) missed_message: bool,
+}
+
+#[derive(Default)]
+struct Client {
+    session: ItemBody,
+    /// Messages without a response, and their locations.
+    in_flight: BTreeMap<u64, Option<(ProcessAddr, Position)>>,
+}
+
+impl Gateway {
+    /// Returns the connections that are logged in.
+    pub(super) fn sessions(&self) -> impl Iterator<Item = ItemBody> {
+        self.clients.values().map(|client| client.session).filter(|body| body.key > 0)
+    }
+
+    fn on_gateway_item(&mut self, io: &mut Io, from: ProcessAddr, kind: Kind, body: ItemBody, disabled: Option<Protection>) {
+        let Some(client) = self.clients.get_mut(&body.conn) else { return };
+        if kind == Kind::Sendack {
+            if let Some(ticket) = client.in_flight.remove(&body.id) {
+                ticket.into_iter().for_each(|ticket| io.settle_at_sender(USER, ticket));
+                io.effects.push(Effect::Acked(body.id));
+            }
+            return;
+        }
+        if client.session.key > 0 {
+            return;
+        }
+        client.session.key = body.key;
+        if io.routes(USER).response_validity(from, body.user_bucket()) != ResponseValidity::Valid
+            && disabled != Some(Protection::LoginForwarding)
+        {
+            io.send_to_owner(USER, body.user_bucket(), Kind::SessionUp, body, 0);
+        }
+    }
+}
+
+/// Connections of users.
+#[derive(Default)]
+pub(super) struct UserWorker {
+    gateways: Gateways,
+    sessions: BTreeMap<ConnId, (GatewayIncarnation, ItemBody)>,
+    parked: VecDeque<UserItem>,
+}
+
+struct UserItem {
+    from: GatewayIncarnation,
+    token: u64,
+    kind: Kind,
+    body: ItemBody,
+}
+
+impl UserWorker {
+    fn remove_stale(&mut self, filter: SessionFilter) {
+        self.sessions.retain(|_, (gateway, _)| !filter.matches(*gateway));
+    }
+
+    fn apply_table(&mut self, io: &mut Io) {
+        for filter in self.gateways.apply_table(&io.table) {
+            self.remove_stale(filter);
+        }
+        self.unpark(io);
+    }
+
+    fn unpark(&mut self, io: &mut Io) {
+        std::mem::take(&mut self.parked).into_iter().for_each(|item| self.on_item(io, &item));
+    }
+
+    fn on_item(&mut self, io: &mut Io, item: &UserItem) {
+        let UserItem { from, token, kind, body } = *item;
+        match kind {
+            Kind::SnapshotBegin => {
+                let filter = self.gateways.begin_snapshot(from);
+                self.remove_stale(filter);
+            }
+            Kind::SnapshotEnd => {
+                self.gateways.end_snapshot(from);
+                self.unpark(io);
+            }
+            Kind::SessionUp => {
+                self.sessions.insert(body.conn, (from, body));
+                io.settle(token);
+            }
+            Kind::Closed => {
+                self.sessions.remove(&body.conn);
+                let parked = self.parked.iter().position(|item| item.body.conn == body.conn).and_then(|index| self.parked.remove(index));
+                parked.into_iter().for_each(|item| io.settle(item.token));
+                io.settle(token);
+            }
+            Kind::Connect if self.sessions.contains_key(&body.conn) => io.settle(token),
+            Kind::Connect if !self.gateways.is_complete() => self.parked.push_back(UserItem { from, token, kind, body }),
+            Kind::Connect => {
+                // No other worker can choose the same key.
+                let body = ItemBody { key: token << 20 | u64::from(io.table.node_id.0), ..body };
+                self.sessions.insert(body.conn, (from, body));
+                io.send_to_gateway(Kind::Connack, body, token).into_iter().for_each(|token| io.settle(token));
+            }
+            _ => match self.sessions.get(&body.conn) {
+                Some((_, session)) if session.key == body.key => {
+                    io.send_to_owner(CHANNEL, body.channel_bucket(), Kind::ChannelSend, body, token);
+                }
+                None if !self.gateways.has_snapshot(from.addr) => self.parked.push_back(UserItem { from, token, kind, body }),
+                session => {
+                    io.effects.push(Effect::Refused(body.conn, if session.is_some() { "other keys" } else { "not known" }));
+                    io.settle(token);
+                }
+            },
+        }
+    }
+}
+
+/// Channels of a worker.
+#[derive(Default)]
+pub(super) struct ChannelWorker {
+    buckets: BTreeMap<Bucket, BucketState>,
+    /// Writes without a response.
+    writes: BTreeMap<u64, (Bucket, LogWrite)>,
+    last_write_id: u64,
+}
+
+#[derive(Default)]
+struct BucketState {
+    /// True when this worker has completed the takeover of the bucket.
+    is_open: bool,
+    /// Log entry with which this worker took over the bucket.
+    takeover_index: usize,
+    waiting: VecDeque<(u64, ItemBody)>,
+    appending: Option<(u64, ItemBody)>,
+    /// Entries that have not reached their receivers.
+    undelivered: BTreeMap<usize, u64>,
+    fan_out_scheduled: bool,
+    /// All messages before the log entry `cursor` have been delivered. `saved_cursor` is the last value of `cursor` that was written to the log.
+    cursor: usize,
+    saved_cursor: usize,
+}
+
+impl ChannelWorker {
+    fn apply_table(&mut self, io: &mut Io) {
+        if self.last_write_id == 0 {
+            for bucket in (0..CHANNELS).map(channel_bucket_for).collect::<BTreeSet<_>>() {
+                self.buckets.entry(bucket).or_default();
+                self.write(io, bucket, LogWrite::TakeOver);
+            }
+        }
+    }
+
+    fn write(&mut self, io: &mut Io, bucket: Bucket, log_write: LogWrite) {
+        self.last_write_id += 1;
+        self.writes.insert(self.last_write_id, (bucket, log_write));
+        io.effects.push(Effect::Write(self.last_write_id, bucket, log_write));
+    }
+
+    fn on_item(&mut self, io: &mut Io, token: u64, body: ItemBody) {
+        self.buckets.entry(body.channel_bucket()).or_default().waiting.push_back((token, body));
+        self.advance(io, body.channel_bucket());
+    }
+
+    fn advance(&mut self, io: &mut Io, bucket: Bucket) {
+        let Some(state) = self.buckets.get_mut(&bucket).filter(|state| state.is_open) else { return };
+        if !state.undelivered.is_empty() && !std::mem::replace(&mut state.fan_out_scheduled, true) {
+            io.effects.push(Effect::FanOut(bucket));
+        }
+        let should_save = state.undelivered.is_empty() && state.cursor > state.saved_cursor;
+        let cursor = LogWrite::Cursor(state.cursor);
+        if state.appending.is_none()
+            && let Some((token, body)) = state.waiting.pop_front()
+        {
+            state.appending = Some((token, body));
+            self.write(io, bucket, LogWrite::Append { conn: body.conn.0, id: body.id });
+        }
+        if should_save && !self.writes.values().any(|log_write| *log_write == (bucket, cursor)) {
+            self.write(io, bucket, cursor);
+        }
+    }
+
+    /// Sends the waiting messages to their receivers.
+    fn fan_out(&mut self, io: &mut Io, bucket: Bucket) {
+        let Some(state) = self.buckets.get_mut(&bucket) else { return };
+        state.fan_out_scheduled = false;
+        if state.is_open {
+            for (index, id) in std::mem::take(&mut state.undelivered) {
+                state.cursor = index + 1;
+                io.effects.push(Effect::Delivered(id));
+            }
+        }
+        self.advance(io, bucket);
+    }
+
+    /// Handles the response to a write. `journal` has the messages of the bucket after its cursor, in the replica of this node.
+    fn on_written(&mut self, io: &mut Io, write_id: u64, index: usize, journal: Vec<(usize, u64)>) {
+        let Some((bucket, log_write)) = self.writes.remove(&write_id) else { return };
+        let Some(state) = self.buckets.get_mut(&bucket) else { return };
+        match log_write {
+            LogWrite::TakeOver => {
+                state.is_open = true;
+                state.takeover_index = index;
+                state.undelivered = journal.into_iter().collect();
+                state.cursor = state.undelivered.first_key_value().map_or(index, |(first, _)| *first);
+            }
+            LogWrite::Cursor(cursor) => state.saved_cursor = state.saved_cursor.max(cursor),
+            LogWrite::Append { id, .. } => {
+                if index > state.takeover_index {
+                    state.undelivered.insert(index, id);
+                }
+                if let Some((token, body)) = state.appending.take() {
+                    io.send_to_gateway(Kind::Sendack, body, token).into_iter().for_each(|token| io.settle(token));
+                }
+            }
+        }
+        self.advance(io, bucket);
+    }
+}
+
+impl Simulator {
+    pub(super) fn apply_effect(&mut self, pid: Pid, effect: Effect) {
+        match effect {
+            Effect::Write(write_id, bucket, write) => self.write_with_retry(pid, write_id, bucket, write),
+            Effect::Acked(id) => drop(self.acked.insert(id)),
+            Effect::Delivered(id) => drop(self.delivered.insert(id)),
+            Effect::FanOut(bucket) => {
+                let delay = if self.rng.chance(20) { self.rng.in_range(20..90) * MS } else { self.rng.in_range(200..4_000) };
+                self.schedule(pid.node, delay, move |sim| sim.fan_out(pid, bucket));
+            }
+            Effect::Refused(conn, reason) => {
+                // A refusal is an error only if it comes from the current serving node and the client is still connected.
+                let is_connected = |gateway: &mut Gateway| gateway.clients.contains_key(&conn);
+                if self.control.serving_node() == pid.node && self.gateway(conn.node().0).is_some_and(is_connected) {
+                    self.record_violation(Violation::CannotSend(format!("{conn}: {reason}")));
+                }
+            }
+        }
+    }
+
+    pub(super) fn gateway(&mut self, node: u16) -> Option<&mut Gateway> {
+        let node = self.nodes.get_mut(&node).filter(|node| node.running)?;
+        if let Role::Gateway(gateway) = &mut node.processes.get_mut(&Daemon::Gateway)?.role { Some(gateway) } else { None }
+    }
+
+    fn with_channel_worker(&mut self, pid: Pid, action: impl FnOnce(&mut ChannelWorker, &mut Io)) {
+        if let Some(process) = self.process(pid)
+            && let Role::ChannelWorker(channel_worker) = &mut process.role
+        {
+            action(channel_worker, &mut process.io);
+            self.flush(pid);
+        }
+    }
+
+    /// Sends messages to the clients of all gateways. It waits for gateways that cannot be reached, until their sessions are dropped.
+    fn fan_out(&mut self, pid: Pid, bucket: Bucket) {
+        let Some(gateways) = self.process(pid).map(|process| process.gateways()) else { return };
+        if gateways.keys().any(|node| self.is_cut(pid.node, *node)) {
+            return self.schedule(pid.node, 20 * MS, move |sim| sim.fan_out(pid, bucket));
+        }
+        for pid in self.pids(Daemon::Gateway) {
+            if gateways.get(&pid.node) != Some(&pid.incarnation)
+                && let Some(gateway) = self.gateway(pid.node)
+            {
+                let has_clients = gateway.sessions().next().is_some();
+                gateway.missed_message |= has_clients;
+            }
+        }
+        self.with_channel_worker(pid, |channel, io| channel.fan_out(io, bucket));
+    }
+
+    fn write_with_retry(&mut self, pid: Pid, write_id: u64, bucket: Bucket, log_write: LogWrite) {
+        let Some(Role::ChannelWorker(channel)) = self.process(pid).map(|process| &process.role) else { return };
+        if !channel.writes.contains_key(&write_id) {
+            return;
+        }
+        let delay = self.local_delay();
+        self.schedule(pid.node, delay, move |sim| sim.write_log(pid, write_id, bucket, log_write));
+        self.schedule(pid.node, WRITE_TIMEOUT, move |sim| sim.write_with_retry(pid, write_id, bucket, log_write));
+    }
+
+    pub(super) fn on_written(&mut self, pid: Pid, write_id: u64, index: usize) {
+        let applied_entries = self.nodes.get(&pid.node).map_or(0, |node| node.applied_entries);
+        let Some(Role::ChannelWorker(channel)) = self.process(pid).map(|process| &process.role) else { return };
+        let Some((bucket, log_write)) = channel.writes.get(&write_id).copied() else { return };
+        let journal = if log_write == LogWrite::TakeOver { self.log.journal(bucket, applied_entries) } else { Vec::new() };
+        self.with_channel_worker(pid, |channel, io| channel.on_written(io, write_id, index, journal));
+    }
+
+    /// Clients of a node connect, disconnect and send.
+    pub(super) fn run_clients(&mut self, node: u16) {
+        let random = self.rng.next_u64() % 100;
+        let pid = self.nodes.get(&node).and_then(|node| node.processes.get(&Daemon::Gateway)).map(|process| process.pid);
+        if let Some(pid) = pid.filter(|_| self.now < LOAD_DURATION) {
+            match random {
+                0..8 => self.login(pid),
+                8..12 => self.logout(pid),
+                _ => self.send_messages(pid),
+            }
+            self.flush(pid);
+            let delay = self.rng.in_range(3..40) * MS;
+            self.schedule(node, delay, move |sim| sim.run_clients(node));
+        } else if self.now < LOAD_DURATION {
+            self.schedule(node, 50 * MS, move |sim| sim.run_clients(node));
+        }
+    }
+
+    /// Makes many clients log in and send at once, as they do when the serving node changes.
+    pub(super) fn client_burst(&mut self) {
+        for pid in self.pids(Daemon::Gateway) {
+            for round in 0..24 {
+                let delay = self.rng.in_range(0..100) * MS;
+                self.schedule(pid.node, delay, move |sim| {
+                    if round % 3 == 0 {
+                        sim.login(pid);
+                    }
+                    sim.send_messages(pid);
+                    sim.flush(pid);
+                });
+            }
+        }
+    }
+
+    fn login(&mut self, pid: Pid) {
+        let (counter, uid) = (self.next_id(), self.rng.next_u64() % 24);
+        let Some(process) = self.process(pid) else { return };
+        let Role::Gateway(gateway) = &mut process.role else { return };
+        let body = ItemBody { conn: ConnId::new(NodeId(pid.node), 0, counter), uid, ..ItemBody::default() };
+        gateway.clients.insert(body.conn, Client { session: body, ..Client::default() });
+        process.io.send_to_owner(USER, body.user_bucket(), Kind::Connect, body, 0);
+    }
+
+    fn logout(&mut self, pid: Pid) {
+        let random = self.rng.next_u64();
+        let Some(process) = self.process(pid) else { return };
+        let Role::Gateway(gateway) = &mut process.role else { return };
+        let is_idle = |client: &&Client| client.session.key > 0 && client.in_flight.is_empty();
+        let count = gateway.clients.values().filter(is_idle).count().max(1);
+        let body = gateway.clients.values().filter(is_idle).nth(usize::try_from(random).unwrap_or(0) % count).map(|client| client.session);
+        if let Some(body) = body {
+            gateway.clients.remove(&body.conn);
+            process.io.send_to_owner(USER, body.user_bucket(), Kind::Closed, body, 0);
+        }
+    }
+
+    fn send_messages(&mut self, pid: Pid) {
+        let (random, count) = (self.rng.next_u64(), self.rng.in_range(1..5));
+        let ids: Vec<u64> = (0..count).map(|_| self.next_id()).collect();
+        let Some(process) = self.process(pid) else { return };
+        let Role::Gateway(gateway) = &mut process.role else { return };
+        let can_send = |client: &&mut Client| client.session.key > 0 && client.in_flight.len() < 48;
+        let candidates = gateway.clients.values_mut().filter(can_send).count().max(1);
+        let Some(client) = gateway.clients.values_mut().filter(can_send).nth(usize::try_from(random).unwrap_or(0) % candidates) else {
+            return;
+        };
+        for id in ids {
+            let body = ItemBody { id, ..client.session };
+            let ticket = process.io.send_to_owner(USER, body.user_bucket(), Kind::Send, body, 0);
+            client.in_flight.insert(id, ticket);
+        }
+    }
+}

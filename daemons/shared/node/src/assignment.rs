@@ -1,0 +1,281 @@
+//! Assigns the buckets of a worker pool to its slots, and changes the assignment under load.
+//! The *assignment* of a pool is the set of slots that own buckets.
+//!
+//! [`Assignments::advance`] compares the assignment of a pool with its desired slots. If they differ, and every daemon concerned is Ready, the buckets move in
+//! three steps. Each step is a new epoch, and begins when every process with links has applied the previous one:
+//!
+//! 1. *hold*: senders hold new items of the moving buckets back, and wait until the old owners have settled the items in flight;
+//! 2. *drain*: old owners finish their remaining work (distribution, cursors), and gateways announce their sessions to the next owners;
+//! 3. *switch*: the new assignment applies, and senders send the held items to the new owners.
+//!
+//! A step that takes too long is cancelled: the held items go to the old owners, and the move is retried later. A process that dies during a move
+//! restarts as the old owner, so items never bypass it. One pool moves at a time.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use wk_types::Daemon;
+
+/// Maximum time for which buckets are held during a move. It is well below the deadline of a SEND (5 s), so that no client notices.
+pub const MOVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Pause before a cancelled move is retried.
+pub const MOVE_RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// State of the node, as its host sees it. Times are from the host's monotonic clock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NodeState {
+    /// Current time.
+    pub now: Duration,
+    /// Clients are admitted, so messages may be in flight.
+    pub admitted: bool,
+    /// The node is stopping and takes no new work.
+    pub quiescing: bool,
+    /// Every process with links has applied the current epoch.
+    pub epoch_applied: bool,
+}
+
+/// Desired slots of a pool.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DesiredSlots<S> {
+    /// Pool.
+    pub pool: Daemon,
+    /// Slots that the pool should have.
+    pub slots: S,
+    /// Every current and future owner of its buckets is ready.
+    pub ready: bool,
+}
+
+/// Result of [`Assignments::advance`]. Every result except [`MoveProgress::Unchanged`] requires a new node table, with a new epoch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MoveProgress {
+    /// Nothing changed.
+    Unchanged,
+    /// A step was made.
+    Changed,
+    /// The move of this pool took too long and was cancelled. It is retried later.
+    Cancelled(Daemon),
+}
+
+/// Slots that own buckets, for each pool of a node, and the current move. `S` is the host's type for a set of slots.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Assignments<S> {
+    owners: BTreeMap<Daemon, S>,
+    current_move: Option<BucketMove<S>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct BucketMove<S> {
+    pool: Daemon,
+    target: S,
+    step: MoveStep,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum MoveStep {
+    Hold {
+        until: Duration,
+    },
+    Drain {
+        until: Duration,
+    },
+    /// The move was cancelled, and is retried after this time.
+    Backoff {
+        until: Duration,
+    },
+}
+
+impl<S> Default for Assignments<S> {
+    fn default() -> Self {
+        Self { owners: BTreeMap::new(), current_move: None }
+    }
+}
+
+impl<S> FromIterator<(Daemon, S)> for Assignments<S> {
+    /// Creates the assignments of a node without a move.
+    fn from_iter<I: IntoIterator<Item = (Daemon, S)>>(owners: I) -> Self {
+        Self { owners: owners.into_iter().collect(), current_move: None }
+    }
+}
+
+impl<S: Clone + PartialEq> Assignments<S> {
+    /// Slots that own the buckets of a pool. They can differ from the desired ones.
+    pub fn get(&self, pool: Daemon) -> Option<&S> {
+        self.owners.get(&pool)
+    }
+
+    /// All pools with their assignments.
+    pub fn iter(&self) -> impl Iterator<Item = (Daemon, &S)> {
+        self.owners.iter().map(|(pool, slots)| (*pool, slots))
+    }
+
+    /// Sets the assignment at once, without a move. Only for nodes without messages in flight.
+    pub fn set(&mut self, pool: Daemon, slots: S) {
+        self.owners.insert(pool, slots);
+    }
+
+    /// Cancels a move to these slots that a previous host had begun. The move is retried when all instances have applied the cancellation.
+    pub fn cancel_move(&mut self, now: Duration, pool: Daemon, target: S) {
+        self.current_move = Some(BucketMove { pool, target, step: MoveStep::Backoff { until: now } });
+    }
+
+    /// The pool that moves or waits for a retry, and its future assignment.
+    pub fn pending_move(&self) -> Option<(Daemon, &S)> {
+        self.current_move.as_ref().map(|s| (s.pool, &s.target))
+    }
+
+    /// Assignment of a pool after the current move, and whether the move is in its second step, where nothing is sent any more.
+    pub fn next_slots(&self, pool: Daemon) -> Option<(&S, bool)> {
+        let current_move = self.current_move.as_ref().filter(|s| s.pool == pool)?;
+        match current_move.step {
+            MoveStep::Hold { .. } => Some((&current_move.target, false)),
+            MoveStep::Drain { .. } => Some((&current_move.target, true)),
+            MoveStep::Backoff { .. } => None,
+        }
+    }
+
+    /// Time at which [`Self::advance`] must be called even if nothing happens. For `epoch_applied`, see [`NodeState::epoch_applied`].
+    pub fn deadline(&self, epoch_applied: bool) -> Option<Duration> {
+        match self.current_move.as_ref()?.step {
+            MoveStep::Hold { until } | MoveStep::Drain { until } => Some(until),
+            // Until all processes have applied the epoch, no timer is needed: their next report calls `advance`.
+            MoveStep::Backoff { until } => epoch_applied.then_some(until),
+        }
+    }
+
+    /// Makes the next step, if it is time. `desired` are the desired slots of the pools.
+    pub fn advance(&mut self, node: NodeState, desired: impl IntoIterator<Item = DesiredSlots<S>>) -> MoveProgress {
+        let Some(current_move) = self.current_move.as_mut() else { return self.begin_move(node, desired) };
+        let pool = current_move.pool;
+        match current_move.step {
+            _ if node.quiescing || !node.admitted => self.current_move = None,
+            MoveStep::Hold { until } if node.epoch_applied => current_move.step = MoveStep::Drain { until },
+            MoveStep::Drain { .. } if node.epoch_applied => {
+                let target = current_move.target.clone();
+                self.owners.insert(pool, target);
+                self.current_move = None;
+            }
+            MoveStep::Hold { until } | MoveStep::Drain { until } if until <= node.now => {
+                current_move.step = MoveStep::Backoff { until: node.now + MOVE_RETRY_DELAY };
+                return MoveProgress::Cancelled(pool);
+            }
+            MoveStep::Backoff { until } if until <= node.now && node.epoch_applied => {
+                self.current_move = None;
+                return self.begin_move(node, desired);
+            }
+            MoveStep::Hold { .. } | MoveStep::Drain { .. } | MoveStep::Backoff { .. } => return MoveProgress::Unchanged,
+        }
+        MoveProgress::Changed
+    }
+
+    /// Begins to move the first pool whose assignment is not the desired one, once all its instances are Ready.
+    fn begin_move(&mut self, node: NodeState, desired: impl IntoIterator<Item = DesiredSlots<S>>) -> MoveProgress {
+        for DesiredSlots { pool, slots, ready } in desired {
+            if self.owners.get(&pool) == Some(&slots) {
+                continue;
+            }
+            if !node.admitted {
+                // No messages are in flight, so no move is needed.
+                self.owners.insert(pool, slots);
+                return MoveProgress::Changed;
+            }
+            if ready && !node.quiescing {
+                self.current_move = Some(BucketMove { pool, target: slots, step: MoveStep::Hold { until: node.now + MOVE_TIMEOUT } });
+                return MoveProgress::Changed;
+            }
+        }
+        MoveProgress::Unchanged
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use wk_types::Pool;
+
+    const USER: Daemon = Daemon::Worker(Pool::User);
+    const PUSH: Daemon = Daemon::Worker(Pool::Push);
+
+    fn state_at(ms: u64, epoch_applied: bool) -> NodeState {
+        NodeState { now: Duration::from_millis(ms), admitted: true, quiescing: false, epoch_applied }
+    }
+
+    fn desired(pool: Daemon, slots: u16) -> DesiredSlots<u16> {
+        DesiredSlots { pool, slots, ready: true }
+    }
+
+    fn assignments() -> Assignments<u16> {
+        [(USER, 1), (PUSH, 1)].into_iter().collect()
+    }
+
+    #[test]
+    fn each_step_waits_until_the_epoch_is_applied() {
+        let mut assignments = assignments();
+        assert_eq!(assignments.advance(state_at(0, true), [DesiredSlots { ready: false, ..desired(USER, 2) }]), MoveProgress::Unchanged);
+        assert_eq!(assignments.advance(state_at(0, true), [desired(USER, 2)]), MoveProgress::Changed);
+        assert_eq!((assignments.next_slots(USER), assignments.next_slots(PUSH)), (Some((&2, false)), None));
+        assert_eq!(assignments.advance(state_at(1, false), [desired(USER, 2)]), MoveProgress::Unchanged);
+        assert_eq!((assignments.advance(state_at(2, true), []), assignments.next_slots(USER)), (MoveProgress::Changed, Some((&2, true))));
+        assert_eq!(
+            (assignments.advance(state_at(3, true), []), assignments.next_slots(USER), assignments.get(USER)),
+            (MoveProgress::Changed, None, Some(&2))
+        );
+        assert_eq!(assignments.advance(state_at(4, true), [desired(USER, 2)]), MoveProgress::Unchanged, "it is what is wanted");
+    }
+
+    #[test]
+    fn timed_out_move_is_cancelled_and_retried() {
+        let mut assignments = assignments();
+        assignments.advance(state_at(0, false), [desired(USER, 2)]);
+        assert_eq!(
+            (assignments.deadline(false), assignments.advance(state_at(1_999, false), [])),
+            (Some(MOVE_TIMEOUT), MoveProgress::Unchanged)
+        );
+        assert_eq!((assignments.advance(state_at(2_000, false), []), assignments.next_slots(USER)), (MoveProgress::Cancelled(USER), None));
+        assert_eq!((assignments.deadline(false), assignments.pending_move()), (None, Some((USER, &2))));
+        assert_eq!(assignments.advance(state_at(2_600, false), [desired(USER, 2)]), MoveProgress::Unchanged);
+        assert_eq!(
+            (assignments.advance(state_at(2_600, true), [desired(USER, 3)]), assignments.next_slots(USER)),
+            (MoveProgress::Changed, Some((&3, false)))
+        );
+    }
+
+    #[test]
+    fn quiesce_cancels_move_and_unadmitted_node_skips_it() {
+        let mut assignments = assignments();
+        assignments.advance(state_at(0, false), [desired(USER, 2)]);
+        assert_eq!(assignments.advance(NodeState { quiescing: true, ..state_at(1, false) }, []), MoveProgress::Changed);
+        assert_eq!((assignments.pending_move(), assignments.get(USER)), (None, Some(&1)));
+        assert_eq!(assignments.advance(NodeState { quiescing: true, ..state_at(1, true) }, [desired(USER, 2)]), MoveProgress::Unchanged);
+        assert_eq!(assignments.advance(NodeState { admitted: false, ..state_at(1, false) }, [desired(USER, 2)]), MoveProgress::Changed);
+        assert_eq!(assignments.get(USER), Some(&2));
+    }
+
+    proptest! {
+        /// Desired slots change and processes agree late, in any order. One pool moves at a time, an assignment changes only after all have agreed to both
+        /// steps, and in the end the assignments are the desired ones.
+        #[test]
+        fn assignments_converge_to_desired_slots(steps in prop::collection::vec((any::<bool>(), 1u16..4, 1u16..4, 1u64..900), 1..80)) {
+            let mut assignments = assignments();
+            let mut now = 0;
+            let mut wanted_slots = [(USER, 1), (PUSH, 1)];
+            let mut applied_steps = 0;
+            for (epoch_applied, user, push, ms) in steps.into_iter().chain(std::iter::repeat_n((true, 2, 3, 700), 20)) {
+                now += ms;
+                wanted_slots = [(USER, user), (PUSH, push)];
+                let (before, held) = (assignments.clone(), assignments.pending_move().and_then(|(pool, _)| assignments.next_slots(pool)).is_some());
+                assignments.advance(state_at(now, epoch_applied), wanted_slots.map(|(pool, slots)| desired(pool, slots)));
+                applied_steps = if held { applied_steps + u32::from(epoch_applied) } else { 0 };
+                for pool in [USER, PUSH] {
+                    if assignments.get(pool) != before.get(pool) {
+                        prop_assert!(applied_steps >= 2, "{before:?} {assignments:?}");
+                        prop_assert_eq!(before.next_slots(pool).map(|(target, held)| (Some(target), held)), Some((assignments.get(pool), true)));
+                    }
+                }
+            }
+            for (pool, slots) in wanted_slots {
+                prop_assert_eq!(assignments.get(pool), Some(&slots));
+            }
+        }
+    }
+}

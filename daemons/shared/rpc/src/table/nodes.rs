@@ -1,0 +1,123 @@
+//! Parts of the node table: which slots of a node own the buckets, and on which node each daemon is active.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use wk_proto::cluster::v1 as cluster;
+use wk_proto::node::v1 as pb;
+use wk_types::{Bucket, Daemon, InstanceName, NodeId, ProcessAddr, owner_slot};
+
+use super::{Row, parse_row};
+
+/// Processes and pools of one node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Node {
+    pub(super) epoch: u64,
+    pub(super) instances: BTreeMap<InstanceName, Row>,
+    pools: HashMap<Daemon, PoolSlots>,
+}
+
+/// Slots of a pool, now and after a move.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct PoolSlots {
+    slots: Box<[u16]>,
+    next: Box<[u16]>,
+    held: bool,
+}
+
+impl PoolSlots {
+    pub(super) fn owner(&self, bucket: Bucket) -> Option<u16> {
+        owner_slot(bucket, &self.slots)
+    }
+
+    /// Returns the slots after the current move.
+    fn target_slots(&self) -> &[u16] {
+        if self.next.is_empty() { &self.slots } else { &self.next }
+    }
+
+    /// Returns the owner after the current move inside the node.
+    pub(super) fn next(&self, bucket: Bucket) -> Option<u16> {
+        owner_slot(bucket, self.target_slots())
+    }
+
+    pub(super) fn is_moving(&self) -> bool {
+        !self.next.is_empty()
+    }
+
+    pub(super) fn is_held(&self) -> bool {
+        self.held && self.is_moving()
+    }
+}
+
+impl From<pb::Table> for Node {
+    /// Ignores rows and pools whose names this build does not know.
+    fn from(table: pb::Table) -> Self {
+        let pool = |pool: pb::PoolSlots| {
+            let slots = |list: Vec<u32>| list.into_iter().filter_map(|s| u16::try_from(s).ok()).collect();
+            Some((pool.daemon.parse().ok()?, PoolSlots { slots: slots(pool.slots), next: slots(pool.next), held: pool.held }))
+        };
+        Self {
+            epoch: table.epoch,
+            instances: table.instances.into_iter().filter_map(parse_row).map(|row| (row.name, row)).collect(),
+            pools: table.pools.into_iter().filter_map(pool).collect(),
+        }
+    }
+}
+
+impl Node {
+    pub(super) fn pool_slots(&self, daemon: Daemon) -> Option<&PoolSlots> {
+        self.pools.get(&daemon)
+    }
+
+    /// Returns the slots that have a process, or own buckets now or after the move.
+    pub(super) fn slots(&self, daemon: Daemon) -> BTreeSet<u16> {
+        let rows = self.instances.keys().filter(|name| name.daemon == daemon).map(|name| name.slot);
+        let pool = self.pools.get(&daemon).into_iter().flat_map(|pool| pool.slots.iter().chain(&pool.next).copied());
+        rows.chain(pool).collect()
+    }
+
+    /// True for a slot that has a process or is planned. While the pool has no slots, true for every slot.
+    pub(super) fn is_expected(&self, name: InstanceName) -> bool {
+        let target_slots = self.pools.get(&name.daemon).map_or(&[][..], PoolSlots::target_slots);
+        target_slots.is_empty() || target_slots.contains(&name.slot) || self.instances.contains_key(&name)
+    }
+}
+
+/// Data of the cluster. Here the local node always has the id 0.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Cluster {
+    pub(super) epoch: u64,
+    /// Node on which each daemon works. Daemons that are missing here, such as gateways, work on every node.
+    serving_nodes: HashMap<Daemon, NodeId>,
+    /// Other nodes that are up.
+    pub(super) others: BTreeMap<NodeId, Node>,
+    /// Newest epoch of this node's table that the processes on the other nodes have acknowledged.
+    pub(super) remote_acked_epoch: u64,
+}
+
+impl Cluster {
+    /// Converts the table to the view of node `local_node`.
+    pub(super) fn for_node(local_node: NodeId, table: cluster::ClusterTable) -> Self {
+        let node = |id: u32| NodeId(u16::try_from(id).ok().filter(|id| *id != local_node.0).unwrap_or(0));
+        let serving_entry = |pool: cluster::Homes| Some((pool.daemon.parse().ok()?, node(*pool.nodes.first()?)));
+        let others = table.nodes.into_iter().map(|table| (node(table.node_id), Node::from(table)));
+        Self {
+            epoch: table.epoch,
+            serving_nodes: table.pools.into_iter().filter_map(serving_entry).collect(),
+            others: others.filter(|(id, _)| id.0 != 0).collect(),
+            remote_acked_epoch: table.met,
+        }
+    }
+
+    pub(super) fn serving_node(&self, daemon: Daemon) -> Option<NodeId> {
+        self.serving_nodes.get(&daemon).copied()
+    }
+
+    pub(super) fn epochs(&self) -> BTreeMap<NodeId, u64> {
+        self.others.iter().map(|(id, node)| (*id, node.epoch)).collect()
+    }
+}
+
+/// Returns a function that converts a slot to its address on `node`.
+pub(super) fn addr_on(node: NodeId) -> impl Fn(u16) -> ProcessAddr {
+    move |slot| ProcessAddr::new(node, slot)
+}

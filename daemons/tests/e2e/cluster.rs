@@ -1,0 +1,311 @@
+//! Three whole nodes, set up as in `docs/cluster.md`. One node serves requests, and the others keep replicas of its data.
+
+use std::net::{Ipv4Addr, TcpListener};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use serde_json::{Value, json};
+use tokio::sync::Mutex;
+use wk_lifecycle::ServingLease;
+use wk_testkit::client::{Client, Login};
+use wk_testkit::node::{Node, Options};
+
+mod stress;
+
+/// Longer than usual, because all three nodes start on one machine, next to other tests.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(180);
+/// Held by tests that need most of the machine.
+pub(crate) static MACHINE_LOCK: Mutex<()> = Mutex::const_new(());
+const TOKEN_CONFIG: &str = "token: sixteen letters.";
+/// Raft timeouts so long that a busy machine does not lose its leader.
+const SLOW_RAFT_CONFIG: &str = "raft:\n  heartbeat: 500ms\n  electionMin: 2s\n  electionMax: 5s\n";
+/// Few groups, because the programs of the development profile need much time for each.
+const FEW_GROUPS_CONFIG: &str = "slotGroupCount: 4";
+
+/// Returns ports for other nodes. The kernel does not use this range for outgoing connections.
+fn free_ports() -> impl Iterator<Item = u16> {
+    let first = 10_200 + u16::try_from(std::process::id() % 900).unwrap_or(0) * 10;
+    (first..).filter(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok())
+}
+
+fn node_options(id: u16, port: u16, extra_yaml: &str) -> Options {
+    Options {
+        extra_yaml: format!(
+            "{SLOW_RAFT_CONFIG}cluster:\n  nodeId: {id}\n  {FEW_GROUPS_CONFIG}\n  addr: tcp://127.0.0.1:{port}\n{extra_yaml}"
+        ),
+    }
+}
+
+async fn poll_until(description: &str, mut condition: impl AsyncFnMut() -> anyhow::Result<bool>) -> anyhow::Result<()> {
+    let started_at = Instant::now();
+    while !condition().await? {
+        ensure!(started_at.elapsed() < CLUSTER_TIMEOUT, "{description}: not in time");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    Ok(())
+}
+
+/// Changes the configuration file of a node, like an operator.
+fn edit_config(node: &Node, from: &str, to: &str) -> anyhow::Result<()> {
+    let file = node.dir().join("wukongim.yaml");
+    let text = std::fs::read_to_string(&file)?;
+    ensure!(text.contains(from), "{from} is missing in {text}");
+    Ok(std::fs::write(file, text.replacen(from, to, 1))?)
+}
+
+async fn send(node: &Node, text: &str) -> anyhow::Result<()> {
+    let message = json!({ "channel_id": "g", "channel_type": 2, "from_uid": "ann", "payload": text });
+    node.api().await?.post_ok("/message/send", &message).await.map(drop)
+}
+
+/// Returns the nodes in the output of `wkctl nodes`.
+async fn list_nodes(node: &Node) -> anyhow::Result<Vec<Value>> {
+    let all: Value = serde_json::from_str(&node.wkctl_ok(&["nodes", "-o", "json"]).await?)?;
+    all["nodes"].as_array().cloned().context("nodes")
+}
+
+/// Whether this node serves.
+fn is_serving(node: &Node, id: u16) -> bool {
+    ServingLease::read(&node.runtime_dir()).is_some_and(|serving| serving.is_held_by(id))
+}
+
+/// Starts the nodes 1001 to 1003, and waits until each has all data. The first one serves.
+pub(crate) async fn start_three_nodes() -> anyhow::Result<[Node; 3]> {
+    start_three_nodes_with("").await
+}
+
+/// Like [`start_three_nodes`], with these lines in the configuration of each node.
+async fn start_three_nodes_with(extra_yaml: &str) -> anyhow::Result<[Node; 3]> {
+    let mut ports = free_ports();
+    let mut port = || ports.next().context("a free port");
+    let first_port = port()?;
+    let first = Node::start(&node_options(1001, first_port, &format!("  {TOKEN_CONFIG}\n{extra_yaml}"))).await?;
+    let join_config = format!("  {TOKEN_CONFIG}\n  seed: 1001@127.0.0.1:{first_port}\n{extra_yaml}");
+    let all = [
+        first,
+        Node::start(&node_options(1002, port()?, &join_config)).await?,
+        Node::start(&node_options(1003, port()?, &join_config)).await?,
+    ];
+    let in_sync = poll_until("whole copies", async || {
+        let nodes = list_nodes(&all[0]).await?;
+        let in_sync = |node: &Value| node["state"] == "up" && node["waits_for"] == json!([]) && node["entries_behind"] == 0;
+        Ok(nodes.len() == 3 && nodes.iter().all(in_sync))
+    });
+    in_sync.await.with_context(|| all[0].log_tail())?;
+    Ok(all)
+}
+
+/// Waits for the node that serves.
+pub(crate) async fn wait_serving_node<const N: usize>(nodes: [(&Node, u16); N]) -> anyhow::Result<&Node> {
+    let started_at = Instant::now();
+    loop {
+        for (node, id) in nodes {
+            if is_serving(node, id) && node.api().await?.get("/health").await.is_ok_and(|response| response.0 == 200) {
+                return Ok(node);
+            }
+        }
+        ensure!(started_at.elapsed() < CLUSTER_TIMEOUT, "no node serves");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+#[tokio::test]
+async fn replicas_join_fail_over_and_restore_all_data() -> anyhow::Result<()> {
+    let _machine = MACHINE_LOCK.lock().await;
+    let mut ports = free_ports();
+    let mut port = || ports.next().context("a free port");
+    let first_port = port()?;
+    let mut first = Node::start(&node_options(1001, first_port, "external:\n  tcpAddr: im.example.com:5100\n")).await?;
+    first.api().await?.create_group("g", &["ann", "bob"]).await?;
+    send(&first, "b25l").await?;
+    ensure!(first.wkctl_ok(&["nodes"]).await?.contains("This node is alone"));
+    let first_backup = first.dir().join("before.tar");
+    first.wkctl_ok(&["backup", path_str(&first_backup)?]).await?;
+    edit_config(&first, "  nodeId: 1001\n", &format!("  nodeId: 1001\n  {TOKEN_CONFIG}\n"))?;
+    first.wkctl_ok(&["reload", "--apply"]).await?;
+
+    let join_config =
+        |token: &str| format!("  {token}\n  seed: 1001@127.0.0.1:{first_port}\nexternal:\n  tcpAddr: copy.example.com:5100\n");
+    let second = Node::spawn(&node_options(1002, port()?, &join_config("token: of another cluster.")))?;
+    let explained = poll_until("a reason", async || {
+        let output = second.wkctl(&["why", "cluster"]).await?;
+        Ok(String::from_utf8_lossy(&output.stdout).contains("cluster.token differs between the two nodes"))
+    });
+    explained.await.with_context(|| second.log_tail())?;
+    let refused = second.wkctl(&["nodes"]).await?;
+    ensure!(String::from_utf8_lossy(&refused.stderr).contains("this node has not started yet: it waits for other nodes"), "{refused:?}");
+    edit_config(&second, "token: of another cluster.", TOKEN_CONFIG)?;
+    second.wkctl_ok(&["reload", "--apply"]).await?;
+    second.wait_state("ready").await?;
+    let third = Node::start(&node_options(1003, port()?, &join_config(TOKEN_CONFIG))).await?;
+    send(&first, "dHdv").await?;
+    let in_sync = poll_until("three whole copies", async || {
+        let all = list_nodes(&first).await?;
+        Ok(all.len() == 3
+            && all.iter().all(|node| {
+                node["state"] == "up" && node["waits_for"] == json!([]) && node["groups_missing"] == 0 && node["entries_behind"] == 0
+            }))
+    });
+    in_sync.await.with_context(|| format!("{}{}{}", first.log_tail(), second.log_tail(), third.log_tail()))?;
+
+    for follower in [&second, &third] {
+        let api = follower.api().await?;
+        let (code, route) = api.get("/route").await?;
+        ensure!(code == 200 && route.contains("copy.example.com:5100"), "each node names itself: {code} {route}");
+        ensure!(api.get("/health").await?.0 == 200 && api.history("ann", "g", 2).await?.len() == 2, "a copy forwards requests");
+        ensure!(follower.wkctl_ok(&["nodes"]).await?.contains("keeps a copy"));
+        for list in ["webhooks", "plugins"] {
+            follower.wkctl_ok(&[list]).await.context("the node that serves answers")?;
+        }
+    }
+    ensure!(first.api().await?.history("ann", "g", 2).await?.len() == 2);
+
+    first.api().await?.post_ok("/user/erase", &json!({ "uid": "cat" })).await?;
+    let proof = first.api().await?.get("/user/erase?uid=cat").await?;
+    ensure!(proof.1.contains("\"done\":true"), "{proof:?}");
+    let read_api_file = |node: &Node, name: &str| std::fs::read(node.dir().join("data/api").join(name)).ok();
+    poll_until("what the api keeps on all nodes", async || {
+        let is_replicated = |name| {
+            [&second, &third]
+                .iter()
+                .all(|follower| read_api_file(follower, name).is_some_and(|text| read_api_file(&first, name) == Some(text)))
+        };
+        Ok(["ledger", "jwt.secret"].into_iter().all(is_replicated))
+    })
+    .await?;
+
+    // The machine that served is lost permanently. Another node serves, with all stored data.
+    first.kill_all().await?;
+    let successor =
+        wait_serving_node([(&second, 1002), (&third, 1003)]).await.with_context(|| format!("{}{}", second.log_tail(), third.log_tail()))?;
+    ensure!(successor.api().await?.history("ann", "g", 2).await?.len() == 2);
+    ensure!(successor.api().await?.get("/user/erase?uid=cat").await? == proof, "an erasure has its proof on each node");
+    send(successor, "dHJl").await?;
+    // The lost node comes back as a follower.
+    first.restart().await?;
+    poll_until("the one that is back rests", async || Ok(!is_serving(&first, 1001) && first.api().await?.get("/route").await?.0 == 200))
+        .await?;
+    first.stop().await?;
+    let last_backup = third.dir().join("after.tar");
+    third.wkctl_ok(&["backup", path_str(&last_backup)?]).await?;
+    drop((first, second));
+    let restored = Node::start_restored(&[&last_backup], &Options { extra_yaml: format!("cluster:\n  {FEW_GROUPS_CONFIG}\n") }).await?;
+    ensure!(restored.api().await?.history("ann", "g", 2).await?.len() == 3, "{}", restored.log_tail());
+    Ok(())
+}
+
+/// Waits for a message. Messages from the last moment before a crash may arrive twice, with the same id.
+async fn wait_message(client: &mut Client, text: &str) -> anyhow::Result<()> {
+    while client.next_message().await?.payload != text.as_bytes() {}
+    Ok(())
+}
+
+/// Uses only the commands in `docs/cluster.md`.
+#[tokio::test]
+async fn lost_replica_is_replaced_by_new_node() -> anyhow::Result<()> {
+    let _machine = MACHINE_LOCK.lock().await;
+    let mut ports = free_ports();
+    let mut port = || ports.next().context("a free port");
+    let first_port = port()?;
+    let first = Node::start(&node_options(1001, first_port, &format!("  {TOKEN_CONFIG}\n"))).await?;
+    first.api().await?.create_group("g", &["ann", "bob"]).await?;
+    send(&first, "b25l").await?;
+    let join_config = format!("  {TOKEN_CONFIG}\n  seed: 1001@127.0.0.1:{first_port}\n");
+    let in_sync = async |log_tail: &dyn Fn() -> String, ids: [u16; 2]| {
+        let all = poll_until("whole copies", async || {
+            let all = list_nodes(&first).await?;
+            let in_sync = |node: &Value| node["state"] == "up" && node["groups_missing"] == 0 && node["entries_behind"] == 0;
+            Ok(all.iter().map(|node| node["id"].as_u64()).eq(ids.map(|id| Some(id.into()))) && all.iter().all(in_sync))
+        });
+        all.await.with_context(|| format!("{}{}", first.log_tail(), log_tail()))
+    };
+    let mut lost = Node::start(&node_options(1002, port()?, &join_config)).await?;
+    in_sync(&|| lost.log_tail(), [1001, 1002]).await?;
+    lost.kill_all().await?;
+    poll_until("the loss", async || Ok(list_nodes(&first).await?.iter().any(|node| node["id"] == 1002 && node["state"] == "away"))).await?;
+
+    let refused = first.wkctl(&["nodes", "upgrade"]).await?;
+    let output = String::from_utf8_lossy(&refused.stderr).into_owned();
+    ensure!(!refused.status.success() && output.contains("wkctl nodes remove 1002"), "{output}");
+    first.wkctl_ok(&["nodes", "remove", "1002"]).await?;
+    let unknown = first.wkctl(&["nodes", "remove", "1002"]).await?;
+    ensure!(!unknown.status.success() && String::from_utf8_lossy(&unknown.stderr).contains("there is no node 1002"));
+    send(&first, "dHdv").await?;
+
+    let second = Node::start(&node_options(1003, port()?, &format!("{join_config}connIdleTime: 5m\n"))).await?;
+    in_sync(&|| second.log_tail(), [1001, 1003]).await?;
+    let wait_settings_diff = async |keys: Value| {
+        let output = poll_until("settings that differ", async || {
+            let all = list_nodes(&first).await?;
+            Ok(all.iter().map(|node| &node["settings_unlike"]).eq([&json!([]), &keys]))
+        });
+        output.await.with_context(|| format!("{}{}", first.log_tail(), second.log_tail()))
+    };
+    wait_settings_diff(json!(["connIdleTime"])).await?;
+    edit_config(&second, "connIdleTime: 5m\n", "")?;
+    second.wkctl_ok(&["reload", "--apply"]).await?;
+    wait_settings_diff(json!([])).await?;
+    let upgraded = first.wkctl_ok(&["nodes", "upgrade"]).await?;
+    ensure!(upgraded.contains("already uses all available features"), "{upgraded}");
+    ensure!(first.api().await?.history("ann", "g", 2).await?.len() == 2);
+    Ok(())
+}
+
+/// Two of five nodes may die at once, even the one that serves. An operator then removes the lost nodes, and the others continue as three.
+#[tokio::test]
+async fn cluster_grows_to_five_and_shrinks_to_three() -> anyhow::Result<()> {
+    let _machine = MACHINE_LOCK.lock().await;
+    let mut ports = free_ports();
+    let mut port = || ports.next().context("a free port");
+    let first_port = port()?;
+    let mut first = Node::start(&node_options(1001, first_port, &format!("  {TOKEN_CONFIG}\n"))).await?;
+    first.api().await?.create_group("g", &["ann", "bob"]).await?;
+    let join_config = format!("  {TOKEN_CONFIG}\n  seed: 1001@127.0.0.1:{first_port}\n");
+    // The nodes in `voters` are the only voters, and have complete replicas.
+    let in_sync = async |node: &Node, voters: &[u16]| {
+        poll_until("whole copies", async || {
+            let all: Value = serde_json::from_str(&node.wkctl_ok(&["nodes", "-o", "json"]).await?)?;
+            let nodes = all["nodes"].as_array().context("nodes")?;
+            let in_sync = |node: &Value| node["state"] == "up" && node["waits_for"] == json!([]) && node["entries_behind"] == 0;
+            Ok(all["votes"] == json!(voters) && nodes.len() == voters.len() && nodes.iter().all(in_sync))
+        })
+        .await
+        .with_context(|| node.log_tail())
+    };
+    let second = Node::start(&node_options(1002, port()?, &join_config)).await?;
+    let third = Node::start(&node_options(1003, port()?, &join_config)).await?;
+    in_sync(&first, &[1001, 1002, 1003]).await?;
+    let mut bob = Client::connect(third.tcp().await?, &Login::new("bob")).await?;
+    send(&first, "b25l").await?;
+
+    let mut fourth = Node::start(&node_options(1004, port()?, &join_config)).await?;
+    let fifth = Node::start(&node_options(1005, port()?, &join_config)).await?;
+    send(&fourth, "dHdv").await?;
+    in_sync(&first, &[1001, 1002, 1003, 1004, 1005]).await?;
+    ensure!(fifth.instance("gateway@0").await?.generation == 1, "a joining node must not restart its gateway: {}", fifth.log_tail());
+
+    tokio::try_join!(first.kill_all(), fourth.kill_all())?;
+    let successor = wait_serving_node([(&second, 1002), (&third, 1003), (&fifth, 1005)]).await.with_context(|| second.log_tail())?;
+    send(&second, "dHJl").await?;
+    let live_id = if is_serving(&fifth, 1005) { "1002" } else { "1005" };
+    let refused = successor.wkctl(&["nodes", "remove", live_id]).await?;
+    let output = String::from_utf8_lossy(&refused.stderr).into_owned();
+    ensure!(!refused.status.success() && output.contains("take it out first with `wkctl nodes remove 100"), "{output}");
+    for lost in ["1001", "1004"] {
+        successor.wkctl_ok(&["nodes", "remove", lost]).await?;
+    }
+    in_sync(successor, &[1002, 1003, 1005]).await?;
+    send(&fifth, "Zm91cg==").await?;
+    for text in ["one", "two", "tre", "four"] {
+        wait_message(&mut bob, text).await.with_context(|| third.log_tail())?;
+    }
+    let history = fifth.api().await?.history("ann", "g", 2).await?;
+    let texts: Vec<&str> = history.iter().filter_map(|message| message["payload"].as_str()).collect();
+    ensure!(texts == ["b25l", "dHdv", "dHJl", "Zm91cg=="], "{texts:?}");
+    Ok(())
+}
+
+fn path_str(path: &Path) -> anyhow::Result<&str> {
+    path.to_str().context("a path")
+}

@@ -1,0 +1,105 @@
+//! Three nodes under stress: an outage of the backend, a burst of requests, a slow disk, and a crash.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use futures_util::future::join_all;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use wk_testkit::webhook_sink::WebhookSink;
+
+use super::*;
+use crate::client_api::fixture::{SECRET, signed_token};
+
+#[tokio::test]
+async fn spooled_events_survive_node_drain_and_removal() -> anyhow::Result<()> {
+    let _machine = MACHINE_LOCK.lock().await;
+    let sink = WebhookSink::start().await?;
+    sink.set_status(429);
+    let [mut first, second, third] =
+        start_three_nodes_with(&format!("webhook: {{httpAddr: '{}', focusEvents: [msg.offline]}}\n", sink.url())).await?;
+    first.api().await?.create_group("g", &["ann", "bob"]).await?;
+    for _ in 0..10 {
+        send(&first, "b25l").await?;
+    }
+    let backlog = async |node: &Node| {
+        let webhooks: Value = serde_json::from_slice(&node.wkctl(&["webhooks", "-o", "json"]).await?.stdout).unwrap_or_default();
+        anyhow::Ok(webhooks.get("endpoints").unwrap_or(&webhooks)[0]["waiting"].as_u64())
+    };
+    poll_until("stored events", async || Ok(backlog(&first).await? >= Some(10))).await?;
+    first.wkctl_ok(&["nodes", "drain", "1001"]).await?;
+    let successor = wait_serving_node([(&second, 1002), (&third, 1003)]).await?;
+    poll_until("a removal", async || Ok(successor.wkctl(&["nodes", "remove", "1001"]).await?.status.success())).await?;
+    first.kill_all().await?;
+    poll_until("the same lag on the next node", async || Ok(backlog(successor).await? >= Some(10))).await?;
+
+    sink.set_status(200);
+    let all_arrived = |events: &[Value]| (1..=10).all(|seq| events.iter().any(|event| event["message_seq"] == seq));
+    poll_until("all events", async || Ok(all_arrived(&sink.events("msg.offline")))).await.with_context(|| successor.log_tail())?;
+    poll_until("an empty spool", async || Ok(backlog(successor).await? == Some(0))).await
+}
+
+#[tokio::test]
+async fn follower_forwards_3000_concurrent_syncs() -> anyhow::Result<()> {
+    let _machine = MACHINE_LOCK.lock().await;
+    let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, files_max, files_max)?;
+    let [first, follower, _third] =
+        start_three_nodes_with(&format!("tokenAuthOn: true\nclients: {{addr: '127.0.0.1:0', secret: {SECRET}}}\n")).await?;
+    first.api().await?.create_group("g", &["ann", "bob"]).await?;
+    let (address, mut apps) = (follower.address("clients").await?, Vec::new());
+    for index in 0..3_000 {
+        let credentials = STANDARD.encode(format!("u{index}:{}", signed_token(&format!("u{index}"), &json!({}))));
+        let head =
+            format!("POST /conversation/sync HTTP/1.1\r\nHost: im\r\nAuthorization: Basic {credentials}\r\nContent-Length: 15\r\n\r\n");
+        apps.push((TcpStream::connect(&address).await?, head + r#"{"msg_count":1}"#));
+    }
+    let sync_conversations = async |(mut app, request): (TcpStream, String)| {
+        let mut status = [0; 12];
+        app.write_all(request.as_bytes()).await?;
+        app.read_exact(&mut status).await?;
+        std::io::Result::Ok(&status == b"HTTP/1.1 200")
+    };
+    let (results, sent) = tokio::join!(join_all(apps.into_iter().map(sync_conversations)), send(&follower, "b25l"));
+    let succeeded = results.iter().filter(|sync_conversations| matches!(sync_conversations, Ok(true))).count();
+    ensure!(succeeded == 3_000, "only {succeeded} apps got their list: {}", follower.log_tail());
+    sent.context("a backend at the same node")
+}
+
+#[tokio::test]
+async fn slow_disk_replica_reports_it_and_clients_can_send() -> anyhow::Result<()> {
+    let _machine = MACHINE_LOCK.lock().await;
+    let [first, _second, mut slow] = start_three_nodes_with("mode: test\n").await?;
+    slow.stop().await?;
+    slow.set_env("WK_FAULT_WRITE_DELAY_MS", "2100");
+    slow.respawn()?;
+    let is_reported =
+        |node: &Value| node["id"] == 1003 && node["cannot_store"].as_str().is_some_and(|reason| reason.contains("for each write"));
+    poll_until("a report", async || Ok(list_nodes(&first).await?.iter().any(is_reported))).await.with_context(|| slow.log_tail())?;
+    slow.wait_state("ready").await?;
+    let api = slow.api().await?;
+    for path in ["/readyz", "/route"] {
+        poll_until(path, async || Ok(api.get(path).await?.0 == 503)).await?;
+    }
+    let mut ann = Client::connect(slow.tcp().await?, &Login::new("ann")).await?;
+    let sent = ann.send("bob", 1, "no1", b"one").await?;
+    ensure!(ann.wait_ack(sent).await?.reason.is_success(), "{}", slow.log_tail());
+    Ok(())
+}
+
+#[tokio::test]
+async fn follower_clients_survive_serving_node_restart() -> anyhow::Result<()> {
+    let _machine = MACHINE_LOCK.lock().await;
+    let [mut first, second, third] = start_three_nodes().await?;
+    let mut ann = Client::connect(second.tcp().await?, &Login::new("ann")).await?;
+    let mut bob = Client::connect(third.tcp().await?, &Login::new("bob")).await?;
+    first.kill_all().await?;
+    first.restart().await?;
+    wait_serving_node([(&first, 1001), (&second, 1002), (&third, 1003)]).await?;
+    poll_until("a stored message", async || {
+        let sent = ann.send("bob", 1, "no1", b"one").await?;
+        Ok(ann.wait_ack(sent).await?.reason.is_success())
+    })
+    .await?;
+    wait_message(&mut bob, "one").await.with_context(|| first.log_tail())
+}

@@ -1,0 +1,177 @@
+//! Runs the examples of the guides exactly as printed, with a published SDK connected.
+
+use std::path::Path;
+use std::process::Stdio;
+
+use anyhow::{Context as _, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
+use tokio::net::TcpStream;
+use tokio::process::Command;
+use wk_config::Env;
+use wk_testkit::node::{Node, Options, bin_dir};
+use wk_testkit::reserved_port::ReservedPort;
+use wk_testkit::sdk::{Sdk, SdkUser};
+
+use crate::backup::create_backup;
+use crate::edits::edit_message;
+
+/// Returns the text of a file in this repository.
+fn read_repo_file(path: &str) -> anyhow::Result<String> {
+    std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)).context(path.to_owned())
+}
+
+/// Returns the first example on a page in this language that contains these words.
+fn code_block(page: &str, language: &str, needle: &str) -> anyhow::Result<String> {
+    let (text, fence) = (read_repo_file(page)?, format!("```{language}\n"));
+    let mut blocks = text.split(&fence).skip(1).filter_map(|rest| rest.split("```").next());
+    blocks.find(|block| block.contains(needle)).map(str::to_owned).with_context(|| format!("{page} has no sample with {needle}"))
+}
+
+async fn login(node: &Node, uid: &str) -> anyhow::Result<SdkUser> {
+    let mut user = SdkUser::start(Sdk::Js, uid).await?;
+    ensure!(user.login(&node.ws().await?, uid, "any", 1).await?["status"] == 1, "{uid}\n{}", node.log_tail());
+    Ok(user)
+}
+
+#[tokio::test]
+async fn readme_example_message_reaches_js_sdk() -> anyhow::Result<()> {
+    let node = Node::start(&Options::default()).await?;
+    let mut ann = login(&node, "ann").await?;
+    let example = code_block("README.md", "sh", "/message/send")?;
+    ensure!(example == code_block("README.zh-CN.md", "sh", "/message/send")?, "both languages print the same");
+    let (api, documented_addr) = (node.api().await?, "127.0.0.1:5001");
+    ensure!(example.contains(documented_addr), "{example}");
+    let mut shell = Command::new("sh");
+    let output = shell.arg("-ec").arg(example.replace(documented_addr, api.base_url())).stdin(Stdio::null()).output().await?;
+    ensure!(output.status.success() && String::from_utf8_lossy(&output.stdout).contains(r#""message_seq":1,"#), "{output:?}");
+    ensure!(ann.wait_message("hi").await?["from_uid"] == "ben");
+    Ok(())
+}
+
+/// Starts an example backend from a guide, on a free port instead of the printed `documented_port`. The backend ends when the result is dropped.
+async fn start_backend(text: &str, documented_port: &str) -> anyhow::Result<(ReservedPort, tokio::process::Child)> {
+    let port = ReservedPort::new()?;
+    ensure!(text.contains(documented_port), "{text}");
+    let text = text.replace(documented_port, &port.addr().port().to_string());
+    let child = Command::new("python3").arg("-c").arg(text).stdin(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true).spawn()?;
+    wk_testkit::wait_until("the backend", async || Ok(TcpStream::connect(port.addr()).await.ok())).await?;
+    Ok((port, child))
+}
+
+#[tokio::test]
+async fn hook_example_refuses_every_spelling_of_word() -> anyhow::Result<()> {
+    let (port, _backend) = start_backend(&code_block("docs/hooks.md", "python", "spam")?, "8090").await?;
+    // With `refuse`, a message cannot pass because of a timeout.
+    let extra_yaml = format!("hooks:\n  beforeSend:\n    url: http://{port}/\n    timeout: 3s\n    onTimeout: refuse\n");
+    let node = Node::start(&Options { extra_yaml }).await?;
+    let api = node.api().await?;
+    api.create_group("g", &["ann", "ben"]).await?;
+    let (mut ann, mut ben) = (login(&node, "ann").await?, login(&node, "ben").await?);
+    for (text, expected) in [("Spam", 11), ("no SPAM here", 11), ("ham", 1)] {
+        // A busy machine answers "try again".
+        let try_send = async || Ok(Some(ann.send("g", 2, text).await?["reason"].take()).filter(|reason| *reason != 15));
+        ensure!(wk_testkit::wait_until("an outcome", try_send).await? == expected, "{text}\n{}", node.log_tail());
+    }
+    for (payload, reason) in
+        [(r#"{"type":1,"content":"\u0073pam"}"#, json!(11)), ("spam", json!(11)), (r#"{"type":1,"content":"eggs"}"#, json!(null))]
+    {
+        let message = json!({"from_uid": "ann", "channel_id": "g", "channel_type": 2, "payload": STANDARD.encode(payload)});
+        let try_post = async || Ok(Some(api.post("/message/send", &message).await?).filter(|(status, _)| *status == 200));
+        let (_, response) = wk_testkit::wait_until("an answer", try_post).await?;
+        ensure!(response["data"]["message_id"].is_i64() && response["data"]["reason"] == reason, "{payload}: {response}");
+    }
+    ben.wait_message("eggs").await?;
+    let texts: Vec<_> = ben.pending_events("message").into_iter().map(|message| &message["text"]).collect();
+    ensure!(texts == ["ham"], "{texts:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn edit_examples_work_with_example_backend() -> anyhow::Result<()> {
+    let node = Node::start(&Options::default()).await?;
+    let api = node.api().await?;
+    let page = "docs/edits.md";
+    let documented_addr = "http://127.0.0.1:5001";
+    let example =
+        |language: &str, needle: &str| code_block(page, language, needle).map(|text| text.replace(documented_addr, api.base_url()));
+    let (port, _backend) = start_backend(&example("python", "/channel/messageupdates")?, "8092").await?;
+    api.create_group("team", &["ann", "ben"]).await?;
+    let mut ids = Vec::new();
+    for text in ["Hello?", "a secret"] {
+        let payload = STANDARD.encode(json!({"type": 1, "content": text}).to_string());
+        let message = json!({"from_uid": "ann", "channel_id": "team", "channel_type": 2, "payload": payload});
+        ids.push(api.post_ok("/message/send", &message).await?["data"]["message_id"].to_string());
+    }
+    // A phone sends the highest `extra_version` that it has stored.
+    let changes_for = async |uid: &str, version: &Value| {
+        let request = json!({"channel_id": "team", "channel_type": 2, "extra_version": version, "limit": 100}).to_string();
+        let mut curl = Command::new("curl");
+        curl.args(["-sSf", "-H", &format!("uid: {uid}"), "-d", &request]).arg(format!("http://{port}/message/extra/sync"));
+        let output = curl.stdin(Stdio::null()).output().await?;
+        ensure!(output.status.success(), "{output:?}\n{}", node.log_tail());
+        anyhow::Ok(serde_json::from_slice::<Vec<Value>>(&output.stdout)?)
+    };
+    let changes = async |version: &Value| changes_for("ben", version).await;
+    ensure!(changes(&json!(0)).await?.is_empty());
+
+    let (command, id) = (example("sh", "/message/update")?, "2134882005774475264");
+    ensure!(command.contains(id), "{command}");
+    let output = Command::new("sh").arg("-ec").arg(command.replace(id, &ids[0])).stdin(Stdio::null()).output().await?;
+    ensure!(String::from_utf8_lossy(&output.stdout).contains(r#""version":"1""#), "{output:?}");
+    let first = changes(&json!(0)).await?;
+    ensure!(first.len() == 1 && first[0]["message_id_str"] == ids[0] && first[0]["content_edit"]["content"] == "Hello!", "{first:?}");
+
+    let recall = serde_json::from_str(&example("json", r#""revoke":1"#)?)?;
+    edit_message(&api, "ann", ("team", 2), &ids[1], 0, &recall).await?;
+    let second = changes(&first[0]["extra_version"]).await?;
+    ensure!(second.len() == 1 && second[0]["message_id_str"] == ids[1] && second[0]["revoker"] == "ann", "{second:?}");
+    ensure!(changes(&second[0]["extra_version"]).await?.is_empty());
+    ensure!(changes(&json!(0)).await? == [first, second].concat(), "a new phone gets all changes");
+
+    edit_message(&api, "ann", ("team", 2), &ids[0], 1, &json!(["no object"])).await?;
+    ensure!(changes(&json!(0)).await?.len() == 2, "one odd payload hides no other change");
+    ensure!(changes_for("eve", &json!(0)).await.is_err(), "a stranger gets nothing");
+    Ok(())
+}
+
+/// The monthly restore test (`docs/backup.md` §5).
+#[tokio::test]
+async fn try_backup_script_compares_restore_with_live_node() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (full, increment) = (dir.path().join("full.tar"), dir.path().join("increment.tar"));
+    let node = Node::start(&Options::default()).await?;
+    let api = node.api().await?;
+    api.create_group("g", &["ann"]).await?;
+    create_backup(&node, &full, &[]).await?;
+    api.post_ok("/message/send", &json!({"from_uid": "ann", "channel_id": "g", "channel_type": 2, "payload": STANDARD.encode("hi")}))
+        .await?;
+    create_backup(&node, &increment, &["--since", full.to_str().context("a path")?]).await?;
+
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../scripts/try-backup");
+    let path = format!("{}:{}", bin_dir()?.display(), Env::from_process().get("PATH").unwrap_or_default());
+    let try_backup = |address: String| Command::new(&script).args([&full, &increment]).env("PATH", &path).env("API", address).output();
+    // The manager's port refuses requests without a session.
+    let refused = try_backup(node.address("manager").await?).await?;
+    ensure!(refused.status.code() == Some(1) && String::from_utf8_lossy(&refused.stderr).contains("Set TOKEN"), "{refused:?}");
+    let output = try_backup(node.address("api").await?).await?;
+    ensure!(
+        output.status.success() && String::from_utf8_lossy(&output.stdout).contains("1 in the backup, 1 in the node that runs"),
+        "{output:?}"
+    );
+    Ok(())
+}
+
+/// The plugins printed in the guide must be identical to those that the tests run.
+#[test]
+fn plugin_examples_match_tested_plugins() -> anyhow::Result<()> {
+    for name in ["filter", "assistant"] {
+        let program = read_repo_file(&format!("daemons/shared/testkit/plugins/{name}/main.go"))?;
+        ensure!(
+            code_block("docs/plugins.md", "go", &format!("wk.plugin.{name}"))? == program,
+            "docs/plugins.md prints another {name}/main.go"
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,203 @@
+//! Runs three whole nodes while one of them dies, hangs or loses its network. Clients and backends behave like apps: they ask any known node for an
+//! address, repeat messages that were not acknowledged, and read missed ones. Clients of the other nodes stay connected.
+
+mod compose_setup;
+mod faults;
+mod harness;
+mod stall_monitor;
+
+use std::time::{Duration, Instant};
+
+use anyhow::ensure;
+use wk_config::Env;
+use wk_testkit::network::Network;
+
+use crate::check::Violation;
+use crate::cluster::faults::Fault;
+use crate::cluster::harness::{ConfigStyle, NODES, TestCluster, machine_number, node_id};
+use crate::cluster::stall_monitor::StallMonitor;
+use crate::faults::Recovery;
+use crate::load::{Load, start_sink, webhook_config};
+use crate::plan::Plan;
+use crate::recorder::Recorder;
+use crate::report::{self, fault_impact, print_report};
+use crate::scenarios::ScenarioRun;
+use crate::single_node::IDLE_TIMEOUT;
+
+/// Faults in their order. The first ones, one of each kind, are part of every run.
+const FAULTS: [Fault; 22] = [
+    Fault::Kill,
+    Fault::Hang,
+    Fault::Partition(8),
+    Fault::DiskRollback,
+    Fault::ChangeAddress,
+    Fault::Drain,
+    Fault::Partition(4),
+    Fault::Partition(40),
+    Fault::OneWayPartition(4),
+    Fault::OneWayPartition(8),
+    Fault::OneWayPartition(40),
+    Fault::PartitionFollower(8),
+    Fault::PartitionFollower(40),
+    Fault::KillFollower,
+    Fault::KillBothFollowers,
+    Fault::KillClusterDaemon,
+    Fault::HangClusterDaemon,
+    Fault::KillFollowerClusterDaemon,
+    Fault::Restart,
+    Fault::PowerCut,
+    Fault::PowerCutAll,
+    Fault::Scale,
+];
+/// Faults for the run with the settings of the original server. Kills are enough here, because tests with a single node cover the rest.
+const NODE_KILLS: [Fault; NODES] = [Fault::KillNode(0), Fault::KillNode(1), Fault::KillNode(2)];
+/// Longest time without an acknowledgement, unless `WK_STORM_LIMIT_MS` is set. Unit: ms.
+const ACK_GAP_MS_MAX: u64 = 5_000;
+/// The limit for the development profile. Three such nodes can use two cores completely, so it only checks that the failover happens.
+const ACK_GAP_DEV_MS_MAX: u64 = 30_000;
+/// Every source must get an acknowledgement within this time after a fault.
+const ACK_TIMEOUT: Duration = Duration::from_secs(90);
+/// Time for which a backend and a client repeat a request.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(90);
+/// If the test machine itself stalls for longer than this, a long pause of the server proves nothing.
+const STALL_MAX: Duration = Duration::from_millis(300);
+/// Maximum number of attempts of a fault when the machine stalls.
+const ATTEMPTS_MAX: usize = 3;
+
+pub(crate) async fn run(run: &ScenarioRun) -> anyhow::Result<()> {
+    run_faults(run, ConfigStyle::Documented, &FAULTS).await
+}
+
+/// Kills each node once under load.
+pub(crate) async fn run_original(run: &ScenarioRun) -> anyhow::Result<()> {
+    run_faults(run, ConfigStyle::Original, &NODE_KILLS).await
+}
+
+async fn run_faults(run: &ScenarioRun, config_style: ConfigStyle, faults: &[Fault]) -> anyhow::Result<()> {
+    if !nix::unistd::geteuid().is_root() {
+        wk_testkit::skip("simulating three machines needs root");
+        return Ok(());
+    }
+    let network = Network::new(machine_number(NODES - 1))?;
+    let recorder = Recorder::new(Plan { retry_timeout: RETRY_TIMEOUT, ..Plan::small(run.seed) });
+    let sink = start_sink(&recorder, network.host_ip()).await?;
+    let fault_filter = Env::from_process().get("WK_STORM_FAULT").unwrap_or_default().to_owned();
+    let faults = faults.iter().copied().filter(|fault| fault.name().contains(&fault_filter)).collect::<Vec<_>>();
+    let faults: Vec<Fault> = faults.into_iter().cycle().take(run.rounds).collect();
+    let mut cluster =
+        TestCluster::start(network, config_style, faults.iter().any(|fault| fault.needs_disks()), &webhook_config(&sink)).await?;
+    let load = Load::spawn(&recorder, cluster.backend_api()?, &cluster.resolver()?, run.seed).await;
+    let mut load = load.map_err(|err| err.context(cluster.log_tail()))?;
+    let gap_max = Duration::from_millis(crate::env_u64(
+        "WK_STORM_LIMIT_MS",
+        if ScenarioRun::is_release_build() { ACK_GAP_MS_MAX } else { ACK_GAP_DEV_MS_MAX },
+    )?);
+    let mut recoveries = Vec::new();
+    let mut failure = None;
+    let stalls = StallMonitor::start();
+    cluster.sync_disks()?;
+    for fault in faults {
+        match run_round_with_retry(&mut cluster, &recorder, fault, gap_max, &stalls).await {
+            Ok(recovery) => recoveries.push(recovery),
+            Err(err) => {
+                failure = Some(err.context(fault.name()));
+                cluster.undo_all_faults()?;
+                break;
+            }
+        }
+    }
+    let verdict = check_results(&cluster, &recorder, &mut load, &recoveries).await;
+    let problems: Vec<String> = failure.into_iter().chain(verdict.err()).map(|err| format!("{err:#}")).collect();
+    let problems = problems.join("\n");
+    ensure!(problems.is_empty(), "{problems}\nrepeat with: {}\nthe nodes' story:{}\n{problems}", run.repro_command(), cluster.log_tail());
+    Ok(())
+}
+
+/// Runs a fault, and checks that the pause of the server is within `gap_max`. If it is longer, but the machine itself has stalled, repeats the fault.
+async fn run_round_with_retry(
+    cluster: &mut TestCluster,
+    recorder: &Recorder,
+    fault: Fault,
+    gap_max: Duration,
+    stalls: &StallMonitor,
+) -> anyhow::Result<Recovery> {
+    for attempt in 1.. {
+        stalls.longest_stall();
+        let recovery = run_round(cluster, recorder, fault).await?;
+        let stall = stalls.longest_stall();
+        let gap = Duration::from_secs_f64(fault_impact(&recovery, &recorder.records().0).ack_gap_ms / 1000.0);
+        print_report(&format!("{}: no acknowledgement for {gap:.1?}; the machine stood still for {stall:.0?}", fault.name()));
+        if gap <= gap_max || !fault.keeps_quorum() {
+            return Ok(recovery);
+        }
+        ensure!(stall > STALL_MAX && attempt < ATTEMPTS_MAX, "no acknowledgement for {gap:.1?}, at most {gap_max:?} is allowed");
+    }
+    unreachable!("the loop ends by itself")
+}
+
+/// Runs one fault. Before and after it, three nodes have complete replicas.
+async fn run_round(cluster: &mut TestCluster, recorder: &Recorder, fault: Fault) -> anyhow::Result<Recovery> {
+    let serving = cluster.wait_in_sync().await?;
+    let injected_us = recorder.now_us();
+    let injected_at = Instant::now();
+    let before = recorder.nodes_and_reconnects();
+    cluster.inject(fault, serving, recorder).await?;
+    let successor = if fault.causes_failover(serving) { cluster.wait_failover(serving).await? } else { serving };
+    let ready_us = recorder.now_us();
+    let acks = async { (recorder.wait_acks_since(ready_us, ACK_TIMEOUT).await, recorder.now_us()) };
+    let ((acks, recovered_us), healed) = tokio::join!(acks, cluster.heal_network(fault, serving, injected_at));
+    healed?;
+    if let Err(sources) = acks {
+        let descriptions: Vec<String> = sources.iter().map(|source| recorder.describe_source(*source)).collect();
+        anyhow::bail!("{:.1?} after the fault: {}", injected_at.elapsed(), descriptions.join("\n"));
+    }
+    cluster.undo(fault, serving, injected_at).await?;
+    let current = cluster.wait_in_sync().await?;
+    if !cluster.has_shared_proxy() {
+        for node in (0..NODES).filter(|node| fault.disconnects(*node, serving)) {
+            cluster.wait_accepts_clients(node).await?;
+        }
+    }
+    ensure!(
+        !fault.causes_failover(serving) || current == successor,
+        "node {} serves, and node {} did before the other one came back",
+        node_id(current),
+        node_id(successor)
+    );
+    ensure!(
+        fault.causes_failover(serving) || fault.disconnects(serving, serving) || current == serving,
+        "node {} serves now, although the fault did not affect the node that served before",
+        node_id(current)
+    );
+    let reconnected = before
+        .iter()
+        .zip(recorder.nodes_and_reconnects())
+        .filter(|((node, reconnects), (_, current))| current > reconnects && !fault.disconnects(*node, serving));
+    let reconnected: Vec<usize> = reconnected.map(|((node, _), _)| *node).collect();
+    ensure!(
+        reconnected.is_empty() || cluster.has_shared_proxy(),
+        "clients of nodes {reconnected:?} were disconnected, although the fault did not affect these nodes; node {} served",
+        node_id(serving)
+    );
+    Ok(Recovery { fault: fault.name(), injected_us, ready_us, recovered_us })
+}
+
+/// Checks that the data of clients, backends and nodes agree.
+async fn check_results(cluster: &TestCluster, recorder: &Recorder, load: &mut Load, recoveries: &[Recovery]) -> anyhow::Result<()> {
+    let mut findings = load.drain_and_check(IDLE_TIMEOUT).await?;
+    let rebuild = async {
+        let serving = cluster.wait_in_sync().await?;
+        cluster.nodes[serving].wkctl_ok(&["conversations", "rebuild"]).await.map(drop)
+    };
+    if let Err(err) = load.finish_workloads(rebuild).await {
+        findings.violations.push(Violation::ConversationMismatch { reason: format!("{err:#}") });
+    }
+    print_report(&format!("storm nodes: {:?}\n{}", findings.counts, report::impact_table(recoveries, &recorder.records().0)));
+    let comparison = cluster.wait_replicas_equal(&recorder.plan).await;
+    print_report(
+        &comparison.as_ref().map_or_else(|err| format!("{err:#}"), |messages| format!("{messages} messages are the same on all nodes")),
+    );
+    let violations = report::format_violations(&findings);
+    ensure!(violations.is_empty(), "{violations}");
+    comparison.map(drop)
+}

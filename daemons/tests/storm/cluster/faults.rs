@@ -1,0 +1,233 @@
+//! Faults in a cluster of three nodes, and the recovery from them. One node serves, and the other two are followers.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+use nix::sys::signal::Signal;
+use wk_testkit::node::Node;
+
+use crate::cluster::harness::{NODES, TestCluster, machine_number, node_id};
+use crate::recorder::Recorder;
+
+/// Shortest time for which a node hangs, even if another one serves sooner.
+const HANG_DURATION: Duration = Duration::from_secs(8);
+/// Time for which both followers are down.
+const NO_QUORUM_DURATION: Duration = Duration::from_secs(6);
+/// Time between the snapshot of a disk and the rollback to this snapshot. Messages are sent meanwhile.
+const DISK_AGE: Duration = Duration::from_secs(5);
+
+/// A fault.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fault {
+    /// Kills all processes of the node that serves with SIGKILL.
+    Kill,
+    /// Kills the node that serves, and starts it again at once.
+    Restart,
+    /// Stops all processes of the node that serves with SIGSTOP.
+    Hang,
+    /// Kills the cluster daemon of the node that serves with SIGKILL.
+    KillClusterDaemon,
+    /// Stops the cluster daemon of the node that serves with SIGSTOP.
+    HangClusterDaemon,
+    /// Kills the cluster daemon of another node with SIGKILL.
+    KillFollowerClusterDaemon,
+    /// Disconnects the node that serves from the network for this many seconds.
+    Partition(u64),
+    /// Disconnects another node from the network for this many seconds.
+    PartitionFollower(u64),
+    /// Drops packets from the node that serves to the others for this many seconds. The other direction works.
+    OneWayPartition(u64),
+    /// An operator moves the work to another node.
+    Drain,
+    /// Adds a worker to each pool of the node that serves, and removes it again. This is no failure, but all nodes have to agree on each step.
+    Scale,
+    /// Cuts the power of the node that serves. Data that was not synced is lost.
+    PowerCut,
+    /// Cuts the power of all nodes at once, and starts them again.
+    PowerCutAll,
+    /// Kills the node that serves, and restarts it with a disk that is some seconds old, like a snapshot of its machine.
+    DiskRollback,
+    /// Stops another node, and restarts it with another address.
+    ChangeAddress,
+    /// Kills all processes of this node with SIGKILL, whether it serves or not.
+    KillNode(usize),
+    /// Kills all processes of another node with SIGKILL.
+    KillFollower,
+    /// Kills all processes of both other nodes with SIGKILL.
+    KillBothFollowers,
+}
+
+impl Fault {
+    pub(super) fn name(self) -> String {
+        match self {
+            Self::Kill => "kill the home".into(),
+            Self::Restart => "kill and start the home".into(),
+            Self::Hang => "hang the home".into(),
+            Self::KillClusterDaemon => "kill the home's cluster daemon".into(),
+            Self::HangClusterDaemon => "hang the home's cluster daemon".into(),
+            Self::KillFollowerClusterDaemon => "kill a copy's cluster daemon".into(),
+            Self::Partition(seconds) => format!("cut the home off for {seconds} s"),
+            Self::PartitionFollower(seconds) => format!("cut a copy off for {seconds} s"),
+            Self::OneWayPartition(seconds) => format!("home unheard for {seconds} s"),
+            Self::Drain => "drain the home".into(),
+            Self::Scale => "scale the home's pools".into(),
+            Self::PowerCut => "power cut of the home".into(),
+            Self::PowerCutAll => "power cut of all nodes".into(),
+            Self::DiskRollback => "old disk in the home".into(),
+            Self::ChangeAddress => "another address for a copy".into(),
+            Self::KillNode(node) => format!("kill node {}", node_id(node)),
+            Self::KillFollower => "kill a copy".into(),
+            Self::KillBothFollowers => "kill both copies".into(),
+        }
+    }
+
+    /// Whether a node other than `serving` has to serve afterwards.
+    pub(super) fn causes_failover(self, serving: usize) -> bool {
+        match self {
+            Self::KillNode(node) => node == serving,
+            Self::Kill | Self::Hang | Self::Drain | Self::PowerCut | Self::DiskRollback => true,
+            // A node counts as down after 2 s without an answer.
+            Self::Partition(seconds) | Self::OneWayPartition(seconds) => seconds > 4,
+            // The killed process may be back in time.
+            Self::Restart
+            | Self::PowerCutAll
+            | Self::KillClusterDaemon
+            | Self::HangClusterDaemon
+            | Self::KillFollowerClusterDaemon
+            | Self::KillFollower
+            | Self::KillBothFollowers
+            | Self::PartitionFollower(_)
+            | Self::ChangeAddress
+            | Self::Scale => false,
+        }
+    }
+
+    /// Whether two nodes keep running.
+    pub(super) fn keeps_quorum(self) -> bool {
+        !matches!(self, Self::KillBothFollowers | Self::PowerCutAll)
+    }
+
+    /// Whether the nodes need simulated disks.
+    pub(super) fn needs_disks(self) -> bool {
+        matches!(self, Self::PowerCut | Self::PowerCutAll | Self::DiskRollback)
+    }
+
+    /// Whether clients of this node may be disconnected.
+    pub(super) fn disconnects(self, node: usize, serving: usize) -> bool {
+        match self {
+            Self::KillNode(killed) => node == killed,
+            Self::KillFollower | Self::KillFollowerClusterDaemon | Self::PartitionFollower(_) | Self::ChangeAddress => {
+                node == (serving + 1) % NODES
+            }
+            // The node hands its work over, and keeps its clients.
+            Self::Drain | Self::Scale => false,
+            _ => node == serving || !self.keeps_quorum(),
+        }
+    }
+}
+
+impl TestCluster {
+    /// Applies the fault to the node `serving`. After a fault that blocks all messages, enough nodes are started again before this returns.
+    pub(super) async fn inject(&mut self, fault: Fault, serving: usize, recorder: &Recorder) -> anyhow::Result<()> {
+        let followers = [(serving + 1) % NODES, (serving + 2) % NODES];
+        match fault {
+            Fault::Kill => self.nodes[serving].kill_all().await,
+            Fault::Restart => {
+                self.nodes[serving].kill_all().await?;
+                self.nodes[serving].respawn()
+            }
+            Fault::Hang => self.nodes[serving].signal_all(Signal::SIGSTOP),
+            Fault::KillClusterDaemon => self.nodes[serving].signal("cluster@0", Signal::SIGKILL).await,
+            Fault::HangClusterDaemon => self.nodes[serving].signal("cluster@0", Signal::SIGSTOP).await,
+            Fault::KillFollowerClusterDaemon => self.nodes[followers[0]].signal("cluster@0", Signal::SIGKILL).await,
+            Fault::Partition(_) => self.network.set_link_up(machine_number(serving), false),
+            Fault::PartitionFollower(_) => self.network.set_link_up(machine_number(followers[0]), false),
+            Fault::OneWayPartition(_) => followers
+                .into_iter()
+                .try_for_each(|follower| self.network.set_reachable(machine_number(follower), machine_number(serving), false)),
+            Fault::Drain => self.run_nodes_command(serving, "drain", serving).await,
+            Fault::Scale => self.scale(serving, 2).await,
+            Fault::PowerCut => self.cut_power(&[serving]).await,
+            Fault::PowerCutAll => {
+                let all: Vec<usize> = (0..NODES).collect();
+                self.cut_power(&all).await?;
+                self.nodes.iter_mut().try_for_each(Node::respawn)
+            }
+            Fault::DiskRollback => {
+                self.snapshot_disk(serving)?;
+                tokio::time::sleep(DISK_AGE).await;
+                self.roll_back_disk(serving).await
+            }
+            Fault::ChangeAddress => {
+                self.nodes[followers[0]].kill_all().await?;
+                self.change_peer_port(followers[0])?;
+                self.nodes[followers[0]].respawn()
+            }
+            Fault::KillNode(node) => self.nodes[node].kill_all().await,
+            Fault::KillFollower => self.nodes[followers[0]].kill_all().await,
+            Fault::KillBothFollowers => {
+                for follower in followers {
+                    self.nodes[follower].kill_all().await?;
+                }
+                let killed_us = recorder.now_us();
+                tokio::time::sleep(NO_QUORUM_DURATION).await;
+                let acked_sources = recorder.count_acked_since(killed_us);
+                ensure!(acked_sources == 0, "{acked_sources} clients got acknowledgements while only one of three nodes was running");
+                self.nodes[followers[0]].respawn()
+            }
+        }
+    }
+
+    /// Repairs the network when the duration of the fault is over.
+    pub(super) async fn heal_network(&self, fault: Fault, serving: usize, injected_at: Instant) -> anyhow::Result<()> {
+        if let Fault::Partition(seconds) | Fault::PartitionFollower(seconds) | Fault::OneWayPartition(seconds) = fault {
+            tokio::time::sleep(Duration::from_secs(seconds).saturating_sub(injected_at.elapsed())).await;
+            (0..NODES).try_for_each(|node| self.network.set_link_up(machine_number(node), true))?;
+            (0..NODES)
+                .filter(|follower| *follower != serving)
+                .try_for_each(|follower| self.network.set_reachable(machine_number(follower), machine_number(serving), true))?;
+        }
+        Ok(())
+    }
+
+    /// Undoes the faults that do not end by themselves.
+    pub(super) async fn undo(&mut self, fault: Fault, serving: usize, injected_at: Instant) -> anyhow::Result<()> {
+        let followers = [(serving + 1) % NODES, (serving + 2) % NODES];
+        match fault {
+            Fault::Kill | Fault::PowerCut | Fault::DiskRollback => self.nodes[serving].respawn(),
+            Fault::Hang => {
+                tokio::time::sleep(HANG_DURATION.saturating_sub(injected_at.elapsed())).await;
+                self.nodes[serving].signal_all(Signal::SIGCONT)
+            }
+            // The node is already back, or its supervisor restarts the process.
+            Fault::Restart
+            | Fault::PowerCutAll
+            | Fault::KillClusterDaemon
+            | Fault::HangClusterDaemon
+            | Fault::KillFollowerClusterDaemon
+            | Fault::Partition(_)
+            | Fault::PartitionFollower(_)
+            | Fault::OneWayPartition(_)
+            | Fault::ChangeAddress => Ok(()),
+            Fault::Drain => self.run_nodes_command(self.wait_failover(serving).await?, "resume", serving).await,
+            Fault::Scale => self.scale(serving, 1).await,
+            Fault::KillNode(node) => self.nodes[node].respawn(),
+            Fault::KillFollower => self.nodes[followers[0]].respawn(),
+            Fault::KillBothFollowers => self.nodes[followers[1]].respawn(),
+        }
+    }
+
+    /// Sets the number of workers in each pool of a node.
+    async fn scale(&self, node: usize, workers: u16) -> anyhow::Result<()> {
+        for pool in ["worker.user", "worker.channel", "worker.push"] {
+            self.nodes[node].wkctl_ok(&["scale", &format!("{pool}={workers}")]).await.with_context(|| format!("scale {pool}"))?;
+        }
+        Ok(())
+    }
+
+    /// Runs `wkctl nodes VERB ID` on the node `via`.
+    async fn run_nodes_command(&self, via: usize, verb: &str, node: usize) -> anyhow::Result<()> {
+        let result = self.nodes[via].wkctl_ok(&["nodes", verb, &node_id(node).to_string()]).await;
+        result.map(drop).with_context(|| format!("{verb} node {}", node_id(node)))
+    }
+}

@@ -1,0 +1,333 @@
+//! Three nodes, each on its own simulated machine, set up as in `docs/cluster.md`.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail, ensure};
+use futures_util::future::join_all;
+use nix::sys::signal::Signal;
+use serde_json::Value;
+use tempfile::TempDir;
+use wk_lifecycle::ServingLease;
+use wk_proto::cluster::v1 as pb;
+use wk_rpc::client::ReplyResult;
+use wk_rpc::{ClusterDataClient, Op};
+use wk_testkit::client::{Client, Login};
+use wk_testkit::disk::Disk;
+use wk_testkit::http::Api;
+use wk_testkit::network::{Machine, Network};
+use wk_testkit::node::{Node, Options, PORTS};
+use wk_types::channel::person_channel_id;
+
+use crate::cluster::compose_setup::{self, Proxy};
+use crate::endpoint::Resolver;
+use crate::plan::{Channel, Plan};
+
+/// Number of nodes.
+pub(super) const NODES: usize = 3;
+/// Timeout for the start of three nodes on one machine, and for a node to catch up.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(180);
+/// Time after the last message within which all replicas must be equal.
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout of a request to one node. A disconnected node does not answer.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout of a backend's request, which may be slow.
+const BACKEND_TIMEOUT: Duration = Duration::from_secs(6);
+/// Polling interval while the test looks for the node that serves.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Polling interval for comparing all replicas. It is longer, because this check is expensive.
+const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A replica counts as complete if it lags by at most this many entries. Some lag is normal, because messages are still being sent.
+const LAG_ENTRIES_MAX: u64 = 200;
+/// Time within which a node that is back must accept clients.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(20);
+/// Messages of a channel in one answer.
+const READ_LIMIT: u32 = 10_000;
+/// Port for other nodes.
+const PEER_PORT: u16 = 11_110;
+/// Port for other nodes after a move.
+const ALT_PEER_PORT: u16 = 11_111;
+
+/// Three running nodes.
+pub(super) struct TestCluster {
+    pub(super) nodes: Vec<Node>,
+    /// API of each node.
+    apis: Arc<[Api]>,
+    /// Disks with the folders of the nodes, if their power can be cut.
+    disks: Vec<Disk>,
+    /// Other parts that must live as long as the nodes.
+    proxy_and_dir: (Option<Proxy>, TempDir),
+    /// Dropped after the nodes.
+    pub(super) network: Network,
+}
+
+/// Source of the cluster settings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ConfigStyle {
+    /// Settings of `docs/cluster.md`.
+    Documented,
+    /// Settings of the original's compose file.
+    Original,
+}
+
+/// Raw messages of one node, for each channel of a plan.
+type ChannelLogs = Vec<Vec<u8>>;
+
+impl TestCluster {
+    /// Starts all nodes at once and waits until each has a complete replica. `extra_yaml`: top-level keys for every node.
+    /// `disks`: use disks whose power can be cut.
+    pub(super) async fn start(network: Network, config_style: ConfigStyle, disks: bool, extra_yaml: &str) -> anyhow::Result<Self> {
+        let (folder, addresses) = (Node::create_dir()?, (0..NODES).map(|n| node_ip(&network, n)).collect::<Vec<_>>());
+        let proxy = match config_style {
+            ConfigStyle::Documented => None,
+            ConfigStyle::Original => Some(Proxy::start(network.host_ip(), &addresses).await?),
+        };
+        let hosts_file = folder.path().join("hosts");
+        let names = (0..NODES).map(|n| format!("{} {}\n", addresses[n], compose_setup::host_name(machine_number(n)))).collect::<String>();
+        std::fs::write(&hosts_file, format!("127.0.0.1 localhost\n{names}"))?;
+        let disk = |n: usize| Disk::new(&folder.path().join(n.to_string()));
+        let disks = if disks { (0..NODES).map(disk).collect::<anyhow::Result<_>>()? } else { Vec::new() };
+        let mut nodes = Vec::new();
+        for n in 0..NODES {
+            let (machine, options) = (
+                network.machine(machine_number(n)),
+                Options { extra_yaml: format!("{extra_yaml}\n{}", cluster_config(config_style, n, &addresses)) },
+            );
+            let (machine, env) = match config_style {
+                ConfigStyle::Documented => (machine, Vec::new()),
+                ConfigStyle::Original => (
+                    Machine { hosts_file: Some(hosts_file.clone()), ..machine },
+                    compose_setup::node_env(machine_number(n), network.host_ip()),
+                ),
+            };
+            let env: Vec<(&str, &str)> = env.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+            let folder = disks.get(n).map_or_else(Node::create_dir, |disk: &Disk| Node::create_dir_in(disk.mount_point()))?;
+            nodes.push(Node::spawn_in(folder, Some(machine), &options, &env)?);
+        }
+        let apis = addresses.iter().map(|ip| Api::with_failover([api_url(*ip)], PROBE_TIMEOUT)).collect::<anyhow::Result<_>>()?;
+        let cluster = Self { nodes, apis, disks, proxy_and_dir: (proxy, folder), network };
+        cluster.wait_in_sync().await.map_err(|err| err.context(cluster.log_tail()))?;
+        let lacks_warning = |key: &&str| !cluster.nodes.iter().all(|node| node.log_tail().contains(&format!("no effect: {key}")));
+        let unreported: Vec<&str> = compose_setup::IGNORED_SETTINGS.into_iter().filter(lacks_warning).collect();
+        ensure!(
+            config_style == ConfigStyle::Documented || unreported.is_empty(),
+            "no node says that {unreported:?} have no effect: {}",
+            cluster.log_tail()
+        );
+        Ok(cluster)
+    }
+
+    /// Returns the addresses for clients.
+    pub(super) fn resolver(&self) -> anyhow::Result<Resolver> {
+        Ok(Resolver::Routed { nodes: Arc::clone(&self.apis), history_api: self.backend_api()?, has_shared_proxy: self.has_shared_proxy() })
+    }
+
+    /// Whether clients connect to one proxy, which passes them to any node.
+    pub(super) fn has_shared_proxy(&self) -> bool {
+        self.proxy_and_dir.0.is_some()
+    }
+
+    /// Returns the API for backends.
+    pub(super) fn backend_api(&self) -> anyhow::Result<Api> {
+        Api::with_failover((0..NODES).map(|n| api_url(node_ip(&self.network, n))), BACKEND_TIMEOUT)
+    }
+
+    /// Returns the nodes that serve according to their cluster daemons, and that answer.
+    async fn serving_nodes(&self) -> Vec<usize> {
+        let healthy = async |api: &Api| api.get("/health").await.is_ok_and(|(code, _)| code == 200);
+        let healthy = join_all(self.apis.iter().map(healthy)).await;
+        let is_serving = |n: usize| ServingLease::read(&self.nodes[n].runtime_dir()).is_some_and(|serving| serving.is_held_by(node_id(n)));
+        (0..NODES).filter(|n| healthy[*n] && is_serving(*n)).collect()
+    }
+
+    /// Syncs all disks, so that everything written until now survives.
+    pub(super) fn sync_disks(&self) -> anyhow::Result<()> {
+        self.disks.iter().try_for_each(Disk::sync)
+    }
+
+    /// Cuts the power of these nodes at once.
+    pub(super) async fn cut_power(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
+        nodes.iter().try_for_each(|n| self.nodes[*n].signal_all(Signal::SIGKILL))?;
+        for n in nodes {
+            self.nodes[*n].kill_all().await?;
+            self.disks[*n].cut_power()?;
+            // On a real machine, the runtime folder is in memory and is lost with the power.
+            std::fs::remove_dir_all(self.nodes[*n].dir().join("r"))?;
+        }
+        Ok(())
+    }
+
+    /// Saves a snapshot of a node's disk. The node is stopped meanwhile.
+    pub(super) fn snapshot_disk(&self, node: usize) -> anyhow::Result<()> {
+        self.nodes[node].signal_all(Signal::SIGSTOP)?;
+        let saved = self.disks[node].save_snapshot();
+        self.nodes[node].signal_all(Signal::SIGCONT)?;
+        saved
+    }
+
+    /// Kills a node and replaces its disk with the saved snapshot.
+    pub(super) async fn roll_back_disk(&mut self, node: usize) -> anyhow::Result<()> {
+        self.nodes[node].kill_all().await?;
+        let disk = &self.disks[node];
+        // The kernel closes the files of dead processes with a delay.
+        wk_testkit::wait_until("a disk that no process uses", async || Ok(disk.restore_snapshot().ok())).await?;
+        // The runtime folder in the snapshot belongs to dead processes.
+        Ok(std::fs::remove_dir_all(self.nodes[node].dir().join("r"))?)
+    }
+
+    /// Changes the port at which a stopped node listens for other nodes. Only the configuration file of this node is changed.
+    pub(super) fn change_peer_port(&self, node: usize) -> anyhow::Result<()> {
+        let (file, ip) = (self.nodes[node].dir().join("wukongim.yaml"), node_ip(&self.network, node));
+        let (text, peer_addr) = (std::fs::read_to_string(&file)?, |port| format!("{ip}:{port}"));
+        let ports = if text.contains(&peer_addr(PEER_PORT)) { [PEER_PORT, ALT_PEER_PORT] } else { [ALT_PEER_PORT, PEER_PORT] };
+        Ok(std::fs::write(file, text.replace(&peer_addr(ports[0]), &peer_addr(ports[1])))?)
+    }
+
+    /// Checks that a new client can log in at this node. The login is handled by the workers of the node that serves.
+    pub(super) async fn wait_accepts_clients(&self, node: usize) -> anyhow::Result<()> {
+        let [tcp, ..] = PORTS;
+        let (addr, started_at) = (SocketAddr::from((node_ip(&self.network, node), tcp)), Instant::now());
+        let try_login = async || Client::connect(addr, &Login::new("comes-back")).await.map(drop);
+        loop {
+            let reason = match tokio::time::timeout(LOGIN_TIMEOUT, try_login()).await {
+                Ok(Ok(())) => return Ok(()),
+                Ok(Err(err)) => format!("{err:#}"),
+                Err(_) => "no answer".to_owned(),
+            };
+            ensure!(started_at.elapsed() < LOGIN_TIMEOUT, "node {} is back and takes no clients: {reason}", node_id(node));
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Undoes all possible faults.
+    pub(super) fn undo_all_faults(&mut self) -> anyhow::Result<()> {
+        for n in 0..NODES {
+            self.network.set_link_up(machine_number(n), true)?;
+            (0..NODES).filter(|to| *to != n).try_for_each(|to| self.network.set_reachable(machine_number(to), machine_number(n), true))?;
+            self.nodes[n].signal_all(Signal::SIGCONT)?;
+            if self.nodes[n].running_pids()?.is_empty() {
+                self.nodes[n].respawn()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until another node serves.
+    pub(super) async fn wait_failover(&self, previous: usize) -> anyhow::Result<usize> {
+        let started_at = Instant::now();
+        loop {
+            if let Some(serving) = self.serving_nodes().await.into_iter().find(|serving| *serving != previous) {
+                return Ok(serving);
+            }
+            ensure!(started_at.elapsed() < CLUSTER_TIMEOUT, "no other node serves");
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits until one node serves and all three have complete replicas. Returns the one that serves.
+    pub(super) async fn wait_in_sync(&self) -> anyhow::Result<usize> {
+        let started_at = Instant::now();
+        loop {
+            let candidates = self.serving_nodes().await;
+            let problem = match candidates.as_slice() {
+                [serving] => match self.sync_problem(*serving).await {
+                    Ok(None) => return Ok(*serving),
+                    Ok(Some(detail)) => detail,
+                    Err(err) => format!("{err:#}"),
+                },
+                _ => format!("nodes that serve: {candidates:?}"),
+            };
+            ensure!(started_at.elapsed() < CLUSTER_TIMEOUT, "three whole copies: not in time: {problem}");
+            tokio::time::sleep(SLOW_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns what is missing on some node, according to the node `via`.
+    async fn sync_problem(&self, via: usize) -> anyhow::Result<Option<String>> {
+        let status: Value = serde_json::from_str(&self.nodes[via].wkctl_ok(&["nodes", "-o", "json"]).await?)?;
+        let nodes = status["nodes"].as_array().context("nodes")?;
+        let is_in_sync = |node: &Value| {
+            node["state"] == "up"
+                && node["groups_missing"] == 0
+                && node["entries_behind"].as_u64().is_some_and(|behind| behind <= LAG_ENTRIES_MAX)
+        };
+        Ok((nodes.len() != NODES || !nodes.iter().all(is_in_sync)).then(|| status.to_string()))
+    }
+
+    /// Waits until the replicas of all nodes have the same messages with the same sequences. Returns the number of messages.
+    pub(super) async fn wait_replicas_equal(&self, plan: &Plan) -> anyhow::Result<u32> {
+        let started_at = Instant::now();
+        loop {
+            let mut replicas = Vec::new();
+            for node in &self.nodes {
+                replicas.push(read_replica(node, plan).await?);
+            }
+            let (first, count) = &replicas[0];
+            let Some(other) = replicas.iter().position(|(replica, _)| replica != first) else { return Ok(*count) };
+            if started_at.elapsed() > CONVERGE_TIMEOUT {
+                let differing = (0..first.len()).filter(|channel| first.get(*channel) != replicas[other].0.get(*channel));
+                let differing: Vec<_> = differing.map(|channel| &plan.channels[channel]).collect();
+                bail!("nodes {} and {} have different messages in {differing:?}", node_id(0), node_id(other));
+            }
+            tokio::time::sleep(SLOW_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns the last log lines of all nodes.
+    pub(super) fn log_tail(&self) -> String {
+        (0..NODES).map(|n| format!("\n===== node {}{}", node_id(n), self.nodes[n].log_tail())).collect()
+    }
+}
+
+/// Returns the messages in the replica of one node, and their number.
+async fn read_replica(node: &Node, plan: &Plan) -> anyhow::Result<(ChannelLogs, u32)> {
+    let data = ClusterDataClient::connect(wk_rpc::table::watch(node.runtime_dir().join(wk_rpc::table::NODE_SOCKET), "test", 0));
+    let (mut logs, mut total) = (ChannelLogs::new(), 0);
+    for channel in &plan.channels {
+        let (id, r#type) = match channel {
+            Channel::Person(a, b) => (person_channel_id(&plan.users[*a], &plan.users[*b]), 1),
+            Channel::Group { id, .. } => (id.clone(), 2),
+        };
+        let channel = Some(pb::ChannelRef { id, r#type });
+        let read = pb::ReadRequest { channel, first: 1, last: 0, limit: READ_LIMIT, newest: false };
+        let ReplyResult::Read(read) = data.call(Op::Read(read), CLUSTER_TIMEOUT).await? else { bail!("unexpected reply to a read") };
+        ensure!(read.count < READ_LIMIT && u64::from(read.count) == read.last_seq, "{} of {} messages", read.count, read.last_seq);
+        total += read.count;
+        logs.push(read.records.into());
+    }
+    Ok((logs, total))
+}
+
+/// Returns the section `cluster` of the configuration. The original's settings are environment variables.
+fn cluster_config(config_style: ConfigStyle, n: usize, addresses: &[Ipv4Addr]) -> String {
+    if config_style == ConfigStyle::Original {
+        return format!("cluster:\n  addr: tcp://0.0.0.0:{PEER_PORT}");
+    }
+    let init_nodes: Vec<String> = addresses.iter().enumerate().map(|(n, ip)| format!("{}@{ip}:{PEER_PORT}", node_id(n))).collect();
+    format!(
+        "cluster:\n  nodeId: {}\n  addr: tcp://{}:{PEER_PORT}\n  token: sixteen letters.\n  slotGroupCount: 4\n  initNodes: [{}]",
+        node_id(n),
+        addresses[n],
+        init_nodes.join(", ")
+    )
+}
+
+/// `cluster.nodeId` of a node.
+pub(super) fn node_id(n: usize) -> u16 {
+    1001 + u16::from(machine_number(n)) - 1
+}
+
+/// Returns the number of the node's machine.
+pub(super) fn machine_number(n: usize) -> u8 {
+    u8::try_from(n + 1).unwrap_or(u8::MAX)
+}
+
+fn api_url(ip: Ipv4Addr) -> String {
+    let [_, _, http] = PORTS;
+    format!("http://{ip}:{http}")
+}
+
+fn node_ip(network: &Network, n: usize) -> Ipv4Addr {
+    network.machine(machine_number(n)).ip
+}

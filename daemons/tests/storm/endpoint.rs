@@ -1,0 +1,90 @@
+//! Finds the addresses to which clients connect, on a single node or on one of several nodes.
+
+use std::future::pending;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use serde_json::Value;
+use wk_testkit::http::Api;
+
+/// Time without an answer after which a connection checks whether its node still serves clients.
+pub(crate) const SUSPECT_AFTER: Duration = Duration::from_secs(1);
+/// Interval of these checks.
+pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(300);
+
+/// Failed checks after which the node counts as down.
+pub(crate) const PROBE_FAILURES_MAX: usize = 5;
+
+/// Addresses of both listeners of a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Endpoint {
+    pub node: usize,
+    pub tcp: SocketAddr,
+    pub ws: String,
+}
+
+/// Addresses of a server with one or several nodes.
+#[derive(Debug, Clone)]
+pub(crate) enum Resolver {
+    /// A single node.
+    Single(Endpoint),
+    /// Several nodes. Each is asked for its own address, one after the other.
+    Routed {
+        nodes: Arc<[Api]>,
+        history_api: Api,
+        /// All nodes return the address of one proxy, which passes connections to any of them.
+        has_shared_proxy: bool,
+    },
+}
+
+impl Resolver {
+    /// Returns the address for a connection. Each `attempt` asks another node.
+    pub(crate) async fn resolve(&self, attempt: usize) -> anyhow::Result<Endpoint> {
+        match self {
+            Self::Single(endpoint) => Ok(endpoint.clone()),
+            Self::Routed { nodes, .. } => query_route(nodes, attempt % nodes.len()).await,
+        }
+    }
+
+    /// Whether the node of this address still answers `/route`.
+    pub(crate) async fn is_reachable(&self, endpoint: &Endpoint) -> bool {
+        match self {
+            Self::Single(_) => true,
+            Self::Routed { nodes, has_shared_proxy: false, .. } => query_route(nodes, endpoint.node).await.is_ok(),
+            // The shared proxy closes connections to nodes that are down.
+            Self::Routed { .. } => true,
+        }
+    }
+
+    /// Waits until the node has failed several checks.
+    pub(crate) async fn wait_unreachable(&self, endpoint: &Endpoint) {
+        if !matches!(self, Self::Routed { has_shared_proxy: false, .. }) {
+            return pending().await;
+        }
+        tokio::time::sleep(SUSPECT_AFTER).await;
+        let mut failures = 0;
+        while failures < PROBE_FAILURES_MAX {
+            failures = if self.is_reachable(endpoint).await { 0 } else { failures + 1 };
+            tokio::time::sleep(PROBE_INTERVAL).await;
+        }
+    }
+
+    /// Returns the API for the history, from which missed messages are read.
+    pub(crate) fn history_api(&self) -> Option<&Api> {
+        match self {
+            Self::Single(_) => None,
+            Self::Routed { history_api, .. } => Some(history_api),
+        }
+    }
+}
+
+/// Asks a node for its address.
+async fn query_route(nodes: &[Api], node: usize) -> anyhow::Result<Endpoint> {
+    let (code, text) = nodes[node].get("/route").await?;
+    anyhow::ensure!(code == 200, "/route answers {code}: {text}");
+    let response: Value = serde_json::from_str(&text)?;
+    let get_str = |name: &str| response[name].as_str().with_context(|| format!("no {name} in {text}"));
+    Ok(Endpoint { node, tcp: get_str("tcp_addr")?.parse()?, ws: get_str("ws_addr")?.to_owned() })
+}

@@ -1,0 +1,92 @@
+//! A backend decides about each message before it is sent, and a plugin gets each stored message, while the processes between them die.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::ensure;
+use wk_testkit::moderator::Moderator;
+use wk_testkit::node::Node;
+use wk_testkit::plugin::Plugin;
+
+use crate::faults::{Fault, inject_fault};
+use crate::plan::{Plan, Rng};
+use crate::scenarios::ScenarioRun;
+
+/// (channel, sequence) of a message.
+type MessageKey = (String, u64);
+
+/// The plugin must have all messages within this time after the end of the load.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(crate) async fn run(run: &ScenarioRun) -> anyhow::Result<()> {
+    let moderator = Moderator::start()?;
+    let extra_yaml = format!("hooks:\n  beforeSend:\n    url: \"{}\"", moderator.url());
+    let storm = run.start_storm(Plan::new(run.seed), &extra_yaml).await?;
+    let _archive = Plugin::start(&storm.node, "archive").await?;
+    // The plugin gets all messages from here on.
+    let before = stored_keys(&storm.node, &storm.recorder.plan).await?;
+    let mut rng = Rng::new(run.seed);
+    let faults = ["plugin-host@0", "api@0", "worker.channel@0", "cluster@0", "worker.push@0"].map(Fault::Kill);
+    let (mut recoveries, mut failure) = (Vec::new(), None);
+    for fault in run.pick_faults(&faults, &mut rng) {
+        match inject_fault(&storm, fault, &mut rng).await {
+            Ok(recovery) => recoveries.push(recovery),
+            Err(err) => {
+                failure = Some(err);
+                break;
+            }
+        }
+    }
+    ensure!(*moderator.message_count().borrow() > 0, "the backend was never asked");
+    let node = run.finish_and_check(storm, &recoveries, failure).await?;
+    let stored = stored_keys(&node, &Plan::new(run.seed)).await?;
+    wait_archived(&node, &stored.difference(&before).cloned().collect()).await
+}
+
+/// Returns channel and sequence of all messages in the channels of the plan.
+async fn stored_keys(node: &Node, plan: &Plan) -> anyhow::Result<BTreeSet<MessageKey>> {
+    let (api, mut keys) = (node.api().await?, BTreeSet::new());
+    for (index, channel) in plan.channels.iter().enumerate() {
+        let user = channel.first_member();
+        let (id, channel_type) = plan.channel_for_user(index, user);
+        let name = if channel_type == 1 { person_channel_name(&plan.users[user], &id) } else { id.clone() };
+        let history = api.history(&plan.users[user], &id, channel_type).await?;
+        keys.extend(history.iter().map(|message| (name.clone(), message["message_seq"].as_u64().unwrap_or(0))));
+    }
+    Ok(keys)
+}
+
+/// Returns a name for the channel of two users: their uids in sorted order.
+fn person_channel_name(first: &str, second: &str) -> String {
+    format!("{}@{}", first.min(second), first.max(second))
+}
+
+/// Waits until the plugin has received all these messages.
+async fn wait_archived(node: &Node, stored: &BTreeSet<MessageKey>) -> anyhow::Result<()> {
+    let file = node.dir().join("plugins/plugindata/wk.plugin.archive/archive");
+    let deadline = tokio::time::Instant::now() + ARCHIVE_TIMEOUT;
+    let mut poll = tokio::time::interval(Duration::from_millis(200));
+    loop {
+        poll.tick().await;
+        let text = String::from_utf8_lossy(&tokio::fs::read(&file).await.unwrap_or_default()).into_owned();
+        let parse_key = |line: &str| {
+            let mut words = line.split(' ');
+            let (channel, seq) = (words.next()?, words.next()?.parse().ok()?);
+            Some((channel.split_once('@').map_or_else(|| channel.to_owned(), |(first, second)| person_channel_name(first, second)), seq))
+        };
+        let archived: BTreeSet<MessageKey> = text.lines().filter_map(parse_key).collect();
+        let missing: Vec<&MessageKey> = stored.iter().filter(|parse_key| !archived.contains(parse_key)).collect();
+        if missing.is_empty() {
+            crate::report::print_report(&format!("{} messages archived", stored.len()));
+            return Ok(());
+        }
+        let first = missing.first();
+        ensure!(
+            tokio::time::Instant::now() < deadline,
+            "{} of {} never reached the plugin, {first:?}:\n{}",
+            missing.len(),
+            stored.len(),
+            node.log_tail()
+        );
+    }
+}

@@ -1,0 +1,198 @@
+//! State that all tasks of a storm test share: the clock, the phase, and the records. *Sources* (clients and backends) record what they send and
+//! receive. The *sink* records the webhooks.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::plan::Plan;
+use crate::records::{Delivery, SendResponse, SentMessage, SourceRecord, WebhookRecord};
+
+/// Phase of a storm.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Phase {
+    /// Sources send and receive.
+    Send,
+    /// Sources only receive, and wait for outstanding answers.
+    Drain,
+    /// Sources end.
+    Stop,
+}
+
+/// State that all tasks of a storm share.
+#[derive(Debug)]
+pub(crate) struct Recorder {
+    pub plan: Plan,
+    started_at: Instant,
+    phase: AtomicU8,
+    /// Records by source number. The source's task writes them, and the test reads them.
+    sources: Vec<Mutex<SourceRecord>>,
+    webhooks: Mutex<Vec<WebhookRecord>>,
+    /// Time at which the newest acknowledged message of each source was sent. Unit: µs of the run, 0: none yet.
+    last_acked_us: Vec<AtomicU64>,
+    /// Number of answers. Wakes tasks that wait for progress.
+    response_count: watch::Sender<u64>,
+}
+
+impl Recorder {
+    pub(crate) fn new(plan: Plan) -> Arc<Self> {
+        let count = plan.source_count();
+        Arc::new(Self {
+            plan,
+            started_at: Instant::now(),
+            phase: AtomicU8::new(Phase::Send as u8),
+            sources: (0..count).map(|_| Mutex::default()).collect(),
+            webhooks: Mutex::default(),
+            last_acked_us: (0..count).map(|_| AtomicU64::new(0)).collect(),
+            response_count: watch::Sender::new(0),
+        })
+    }
+
+    /// µs since the run began.
+    pub(crate) fn now_us(&self) -> u64 {
+        u64::try_from(self.started_at.elapsed().as_micros()).unwrap_or(u64::MAX)
+    }
+
+    pub(crate) fn phase(&self) -> Phase {
+        match self.phase.load(Ordering::Relaxed) {
+            0 => Phase::Send,
+            1 => Phase::Drain,
+            _ => Phase::Stop,
+        }
+    }
+
+    pub(crate) fn set_phase(&self, phase: Phase) {
+        self.phase.store(phase as u8, Ordering::Relaxed);
+    }
+
+    /// Records a message before it is sent. Returns its number.
+    pub(crate) fn record_send(&self, source: usize, channel: usize) -> u32 {
+        let at_us = self.now_us();
+        let mut record = self.sources[source].lock();
+        record.sent.push(SentMessage { channel, at_us, responses: Vec::new() });
+        u32::try_from(record.sent.len() - 1).unwrap_or(u32::MAX)
+    }
+
+    /// Returns the channel of a recorded message.
+    pub(crate) fn sent_channel(&self, source: usize, message_index: u32) -> usize {
+        let sent = &self.sources[source].lock().sent;
+        usize::try_from(message_index).ok().and_then(|message_index| sent.get(message_index)).map_or(0, |sent| sent.channel)
+    }
+
+    /// Records an answer to a message. `None`: it matches no message.
+    pub(crate) fn record_response(&self, source: usize, message_index: Option<u32>, reason: u8, id: i64, seq: u64) {
+        let at_us = self.now_us();
+        let mut record = self.sources[source].lock();
+        let sent = message_index.and_then(|n| record.sent.get_mut(usize::try_from(n).ok()?));
+        let Some(sent) = sent else {
+            record.unmatched_responses += 1;
+            return;
+        };
+        let response = SendResponse { reason, id, seq, at_us };
+        sent.responses.push(response);
+        if response.is_success() {
+            self.last_acked_us[source].fetch_max(sent.at_us, Ordering::Relaxed);
+        }
+        drop(record);
+        self.response_count.send_modify(|n| *n += 1);
+    }
+
+    pub(crate) fn record_delivery(&self, source: usize, delivery: Delivery) {
+        self.sources[source].lock().deliveries.push(delivery);
+    }
+
+    pub(crate) fn record_end(&self, source: usize, reason: String) {
+        self.sources[source].lock().end_reason = Some(reason);
+    }
+
+    /// Records that a source had no connection from `from_us` until now.
+    pub(crate) fn record_reconnect(&self, source: usize, from_us: u64) {
+        self.sources[source].lock().outages.push((from_us, self.now_us()));
+    }
+
+    /// Records the node to which a source is connected.
+    pub(crate) fn record_node(&self, source: usize, node: usize) {
+        self.sources[source].lock().node = node;
+    }
+
+    /// Returns the node of each source, and its number of reconnects.
+    pub(crate) fn nodes_and_reconnects(&self) -> Vec<(usize, usize)> {
+        self.sources.iter().map(|source| source.lock()).map(|source| (source.node, source.outages.len())).collect()
+    }
+
+    /// Returns the number of sources with an acknowledgement for a message that they sent after `since_us`.
+    pub(crate) fn count_acked_since(&self, since_us: u64) -> usize {
+        self.last_acked_us.iter().filter(|sent_us| sent_us.load(Ordering::Relaxed) > since_us).count()
+    }
+
+    /// Describes the unanswered messages of a source and its last disconnect, for the output of failing storms.
+    pub(crate) fn describe_source(&self, source: usize) -> String {
+        let (now_us, record) = (self.now_us(), self.sources[source].lock());
+        let ago = |us: &u64| Duration::from_micros(now_us.saturating_sub(*us));
+        let pending = record.sent.iter().enumerate().filter(|(_, sent)| sent.responses.is_empty());
+        let pending: Vec<String> = pending
+            .map(|(index, sent)| format!("{source}/{index} to {:?} {:.1?} ago", self.plan.channels[sent.channel], ago(&sent.at_us)))
+            .collect();
+        let last_outage = record.outages.last().map(|(from, to)| (ago(from), ago(to)));
+        format!("source {source} waits for the answer to {pending:?}; last disconnect (start, end): {last_outage:.1?} ago")
+    }
+
+    /// Returns the number of reconnects of all sources.
+    pub(crate) fn reconnect_count(&self) -> usize {
+        self.sources.iter().map(|source| source.lock().outages.len()).sum()
+    }
+
+    pub(crate) fn record_webhooks(&self, webhooks: impl IntoIterator<Item = WebhookRecord>) {
+        self.webhooks.lock().extend(webhooks);
+    }
+
+    /// Returns a copy of all records.
+    pub(crate) fn records(&self) -> (Vec<SourceRecord>, Vec<WebhookRecord>) {
+        (self.sources.iter().map(|s| s.lock().clone()).collect(), self.webhooks.lock().clone())
+    }
+
+    /// Returns the number of records of any kind. It grows as long as messages or answers arrive.
+    pub(crate) fn record_count(&self) -> u64 {
+        let sources: u64 = self.sources.iter().map(|s| s.lock().deliveries.len() as u64).sum();
+        sources + self.webhooks.lock().len() as u64 + *self.response_count.borrow()
+    }
+
+    /// Waits until every source that still sends has an acknowledgement for a message that it sent after `since_us`.
+    ///
+    /// # Errors
+    /// Returns the sources that have no such acknowledgement within `timeout`.
+    pub(crate) async fn wait_acks_since(&self, since_us: u64, timeout: Duration) -> Result<(), Vec<usize>> {
+        let lagging = || -> Vec<usize> {
+            (0..self.last_acked_us.len())
+                .filter(|&s| !self.plan.conns.get(s).is_some_and(|c| c.is_stuck))
+                .filter(|&s| self.last_acked_us[s].load(Ordering::Relaxed) <= since_us && self.sources[s].lock().end_reason.is_none())
+                .collect()
+        };
+        self.wait_progress(timeout, || lagging().is_empty()).await.then_some(()).ok_or_else(lagging)
+    }
+
+    /// Waits until every send is answered or its source has ended. Returns false if some sends are still unanswered after `timeout`.
+    pub(crate) async fn wait_all_responses(&self, timeout: Duration) -> bool {
+        let pending = |s: &Mutex<SourceRecord>| {
+            let record = s.lock();
+            record.end_reason.is_none() && record.sent.iter().rev().take(64).any(|m| m.responses.is_empty())
+        };
+        self.wait_progress(timeout, || !self.sources.iter().any(pending)).await
+    }
+
+    /// Checks a condition after each answer until it is true.
+    async fn wait_progress(&self, timeout: Duration, condition: impl Fn() -> bool) -> bool {
+        let mut responses = self.response_count.subscribe();
+        let wait = async {
+            while !condition() {
+                responses.borrow_and_update();
+                // Also check without answers, because a source may end.
+                drop(tokio::time::timeout(Duration::from_millis(100), responses.changed()).await);
+            }
+        };
+        tokio::time::timeout(timeout, wait).await.is_ok()
+    }
+}

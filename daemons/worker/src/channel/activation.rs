@@ -1,0 +1,185 @@
+//! Opens buckets that this worker has gained. It activates them, distributes the journal entries after their cursors again, and then processes new
+//! messages.
+//!
+//! Why no acknowledged message is lost or overtaken:
+//! - The cursor of a bucket is stored before its first append. So a bucket without a cursor never had an append, and can start at the group's
+//!   applied index.
+//! - The takeover writes the cursors to the group's raft log, after everything that an earlier owner has sent. From then on, the cluster refuses
+//!   earlier owners. So all their messages are in the journal at or before the index of the takeover, and the appends of this worker come after it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use tokio::sync::oneshot;
+use wk_proto::cluster::v1 as pb;
+use wk_proto::cluster::v1::Code;
+use wk_rpc::backoff::Backoff;
+use wk_rpc::{CallError, ClusterDataClient, TableWatch};
+use wk_types::{Bucket, InstanceName};
+
+use super::pool::Control;
+use crate::fault::Bug;
+use crate::inbox::{Event, Inbox};
+use crate::limits::{JOURNAL_PAGE_ENTRIES, JOURNAL_READS_IN_FLIGHT};
+
+/// Consumer name of the dispatch cursors.
+pub const CONSUMER: &str = "dispatch";
+
+/// A failed step that may succeed next time.
+#[derive(Debug, thiserror::Error)]
+enum ActivateError {
+    #[error("call the cluster")]
+    Call(#[from] CallError),
+    #[error("the cluster has no channel groups yet")]
+    NoGroups,
+    #[error("the pool has ended")]
+    PoolClosed,
+}
+
+/// Buckets that are being opened.
+#[derive(Debug)]
+pub struct Activation {
+    /// Id of this activation. It does not touch buckets that a later activation has claimed.
+    pub id: u64,
+    /// Client for log, cursors and journal.
+    pub cluster: ClusterDataClient,
+    /// Inbox of the pool.
+    pub inbox: Arc<Inbox<Control>>,
+    /// Node table with the owners of the buckets.
+    pub table: TableWatch,
+    pub instance: InstanceName,
+    /// Identity that the cluster checks against newer owners.
+    pub owner: pb::Owner,
+    /// Fixed bug that a test has enabled again.
+    pub bug: Option<Bug>,
+}
+
+impl Activation {
+    /// Opens `buckets`. Retries as long as the node table says that they belong to this worker. Ends early when the pool has ended.
+    pub async fn run(self, mut buckets: Vec<u16>) {
+        let mut backoff = Backoff::default();
+        loop {
+            self.cluster.ready().await;
+            let table = self.table.get();
+            let is_owned = |bucket: &u16| {
+                Bucket::from_index(*bucket).and_then(|bucket| table.owner(self.instance.daemon, bucket))
+                    == Some(self.instance.process_addr())
+            };
+            buckets.retain(is_owned);
+            if buckets.is_empty() {
+                return;
+            }
+            // An earlier owner may have used this epoch. In that case, use the newer epoch of the node table.
+            let owner = pb::Owner { epoch: self.owner.epoch.max(table.owner_epoch()), ..self.owner };
+            match self.try_once(&buckets, owner).await {
+                Ok(()) | Err(ActivateError::PoolClosed) => return,
+                Err(ActivateError::Call(err)) if err.code() == Code::Fenced => {
+                    tracing::error!(?owner, "the buckets stay closed: the cluster knows a newer owner than the one in the node table");
+                }
+                Err(err) => tracing::warn!(%err, source = ?std::error::Error::source(&err), "buckets cannot be opened yet"),
+            }
+            tokio::time::sleep(backoff.next_delay().max(Duration::from_millis(50))).await;
+        }
+    }
+
+    async fn try_once(&self, buckets: &[u16], owner: pb::Owner) -> Result<(), ActivateError> {
+        let (cluster, inbox) = (&self.cluster, &*self.inbox);
+        let mut loaded = cluster.load_cursors(CONSUMER).await?;
+        if self.bug == Some(Bug::NoCursor) {
+            loaded.cursors.clear();
+        }
+        let group_count = u32::try_from(loaded.applied.len()).unwrap_or(0);
+        if group_count == 0 {
+            return Err(ActivateError::NoGroups);
+        }
+        let start_indexes = start_indexes(&loaded, group_count, buckets);
+        let cursors = start_indexes.iter().map(|(bucket, index)| cursor(*bucket, group_count, *index)).collect();
+        let applied = match self.bug {
+            Some(Bug::NoFence) => loaded.applied,
+            _ => cluster.take_over_buckets(cursors, owner).await?,
+        };
+        inbox.push(Event::Control(Control::CursorsLoaded(
+            self.id,
+            group_count,
+            start_indexes.iter().map(|(bucket, index)| (*bucket, *index)).collect(),
+        )));
+        let mut by_group: BTreeMap<u32, Vec<(u16, u64)>> = BTreeMap::new();
+        for (bucket, index) in &start_indexes {
+            by_group.entry(u32::from(*bucket) % group_count).or_default().push((*bucket, *index));
+        }
+        // Each channel belongs to one group, so its entries stay in order even when groups are read in parallel.
+        let reads = by_group.into_iter().map(|(group, start_indexes)| {
+            let last_index = usize::try_from(group).ok().and_then(|group_index| applied.get(group_index)).copied().unwrap_or(0);
+            replay_group(cluster, inbox, group, start_indexes, last_index)
+        });
+        stream::iter(reads).buffer_unordered(JOURNAL_READS_IN_FLIGHT).try_collect::<()>().await?;
+        inbox.push(Event::Control(Control::OpenBuckets(self.id, buckets.to_vec())));
+        tracing::info!(buckets = buckets.len(), group_count, "buckets are open");
+        Ok(())
+    }
+}
+
+/// Journal index after which the distribution of each bucket continues.
+fn start_indexes(loaded: &pb::LoadCursorsReply, group_count: u32, buckets: &[u16]) -> BTreeMap<u16, u64> {
+    let applied = |bucket: u16| {
+        usize::try_from(u32::from(bucket) % group_count).ok().and_then(|group_index| loaded.applied.get(group_index)).copied()
+    };
+    let mut start_indexes: BTreeMap<u16, u64> = buckets.iter().map(|bucket| (*bucket, applied(*bucket).unwrap_or(0))).collect();
+    for cursor in &loaded.cursors {
+        let bucket = u16::try_from(cursor.bucket).ok();
+        if let Some(start) = bucket.and_then(|bucket| start_indexes.get_mut(&bucket)) {
+            *start = cursor.index;
+        }
+    }
+    start_indexes
+}
+
+fn cursor(bucket: u16, group_count: u32, index: u64) -> pb::Cursor {
+    let bucket = u32::from(bucket);
+    pb::Cursor { consumer: CONSUMER.to_owned(), group: bucket % group_count, bucket, index, remove: false }
+}
+
+/// Passes the journal of one group to the pool, page by page, as fast as the pool can distribute it. `start_indexes` has each bucket with the index after
+/// which its distribution continues. For an idle bucket, this index can be far behind.
+async fn replay_group(
+    cluster: &ClusterDataClient,
+    inbox: &Inbox<Control>,
+    group: u32,
+    start_indexes: Vec<(u16, u64)>,
+    last_index: u64,
+) -> Result<(), ActivateError> {
+    let mut after = start_indexes.iter().map(|(_, index)| *index).min().unwrap_or(last_index);
+    while after < last_index {
+        let buckets = start_indexes.iter().map(|(bucket, _)| u32::from(*bucket)).collect();
+        let after_each = start_indexes.iter().map(|(_, index)| *index).collect();
+        let request =
+            pb::JournalRequest { group, after, limit: JOURNAL_PAGE_ENTRIES, buckets, after_each, wait_ms: 0, bare: false, changes: false };
+        let reply = cluster.journal(request).await?;
+        let next = reply.upto.max(reply.entries.last().map_or(0, |entry| entry.index));
+        if !reply.entries.is_empty() {
+            let (reply_tx, reply_rx) = oneshot::channel();
+            inbox.push(Event::Control(Control::ReplayJournal(reply.entries, reply_tx)));
+            reply_rx.await.map_err(|_| ActivateError::PoolClosed)?;
+        }
+        if next <= after {
+            // No more entries up to the applied index.
+            return Ok(());
+        }
+        after = next;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bucket_without_cursor_starts_at_applied_index() {
+        let loaded = pb::LoadCursorsReply { cursors: vec![cursor(1, 2, 7), cursor(900, 2, 3)], applied: vec![10, 20] };
+        let start_indexes = start_indexes(&loaded, 2, &[0, 1, 2, 3]);
+        assert_eq!(start_indexes, BTreeMap::from([(0, 10), (1, 7), (2, 10), (3, 20)]));
+    }
+}

@@ -1,0 +1,367 @@
+//! Decisions of the channel pool: no I/O, no clocks. Resulting actions go to an [`Output`].
+//!
+//! In each round of the event loop, new messages are first queued in their channels. Then [`ChannelWorker::flush`] processes every channel that changed.
+//! It checks permissions (missing data is queried in one lookup), sends one append request for all channels that are ready, and distributes messages.
+
+use bytes::Bytes;
+use hashbrown::HashSet;
+use wk_link::codec::DecodeError;
+use wk_link::item::{self, Body as _};
+use wk_link::sender::Ticket;
+use wk_link::{Delivery, Keep, Kind};
+use wk_proto::cluster::v1 as pb;
+use wk_types::limits::SEND_DEADLINE;
+use wk_types::{Bucket, ConnId, Daemon, Incarnation, MessageId, Pool, ProcessAddr};
+
+use super::append::AppendQueue;
+use super::buckets::Buckets;
+use super::conversation_setup::ConversationRequests;
+use super::distribute::Distribution;
+use super::hooks::{BeforeSendConfig, Hook, Hooks};
+use super::move_deadline::BucketMove;
+use super::permissions::QueryContext;
+use super::pull::PullRequests;
+use super::registry::ChannelRegistry;
+use super::state::{DecidedMessage, Incoming, OutgoingMessage};
+use crate::clock::millis;
+use crate::fault::Bug;
+use crate::lookups::{DedupState, Lookups};
+use crate::origin::{Now, Origin, Sender};
+use crate::row_versions::RowVersions;
+
+/// Carries out decisions.
+pub trait Output {
+    /// Records that a message was received.
+    fn trace_received(&mut self, _message_id: MessageId) {}
+    /// Records the item that is being handled, so that a crash can be traced to it. Ends with [`Output::end_item`].
+    fn begin_item(&mut self, origin: Origin);
+    /// Records that no item is being handled.
+    fn end_item(&mut self);
+    /// Settles an item whose outcome would survive a crash of this process.
+    fn settle(&mut self, origin: Origin);
+    /// Settles an item that cannot be read. Its sender must not take it for a success.
+    fn fail(&mut self, origin: Origin);
+    /// Sends a response to the gateway of the connection. Without a connection, it goes to the api that sent the message. Item `origin` is settled
+    /// with it. `code`: error of the cluster, for the api.
+    fn send_sendack(&mut self, conn: ConnId, ack: &item::Sendack, code: pb::Code, origin: Origin);
+    /// Sends a Deliver to a push worker. `token` is returned when the Deliver has reached the state that `keep` names.
+    fn send_deliver(&mut self, target: ProcessAddr, bucket: Bucket, item: &item::Deliver<'_>, keep: Keep, token: u64);
+    /// Sends an event to a push worker.
+    fn send_event(&mut self, target: ProcessAddr, bucket: Bucket, event: &item::EventOut<'_>);
+    /// Sends the notice of an edited message to a push worker.
+    fn send_edit_notice(&mut self, target: ProcessAddr, bucket: Bucket, notice: &item::EditNotice<'_>);
+    /// Asks a hook about a message. The response comes back as an item.
+    fn send_hook_request(&mut self, hook: Hook, request: &item::HookRequest<'_>) -> Ticket;
+    /// Asks the api for the rows of a channel.
+    fn send_pull(&mut self, request: &item::PullRequest<'_>) -> Ticket;
+    /// Settles a request to a hook that is answered or no longer needed.
+    fn settle_request(&mut self, hook: Hook, ticket: Ticket);
+    /// Sends queries to the cluster in one request. The responses come back with the id `request_id`.
+    fn send_lookup(&mut self, request_id: usize, queries: Vec<pb::Query>);
+    /// Reads all members of a list. The reply carries the same `channel_index` and `epoch`.
+    fn load_members(&mut self, channel_index: usize, epoch: u32, list: pb::ListKey);
+    /// Creates conversations for first messages. The result comes back with the id `request_id`.
+    fn create_conversations(&mut self, request_id: usize, changes: Vec<pb::Command>);
+    /// Sends one append request. The reply comes back with the id `request_id`.
+    fn send_append(&mut self, request_id: usize, channel_count: u32, batches: Bytes);
+    /// Activates gained buckets: loads their cursors and reads their journals. Afterwards, [`ChannelWorker::open_buckets`] is called with the same `activation_id`.
+    fn activate(&mut self, activation_id: u64, buckets: Vec<u16>);
+    /// True when the push workers cannot take more at the moment.
+    fn is_congested(&self) -> bool;
+}
+
+/// Rules of the configuration.
+#[derive(Debug, Clone)]
+pub struct Rules {
+    /// Allow lists of users are not checked.
+    pub person_allow_list_off: bool,
+    /// The first message of a channel creates conversations for its users.
+    pub conversations_enabled: bool,
+    /// Hook that is asked before a message is sent.
+    pub before_send: Option<BeforeSendConfig>,
+    /// The backend provides rows of channels.
+    pub pull_enabled: bool,
+    /// `plugin.required` names plugins. Messages are refused while these plugins are unavailable.
+    pub plugins_required: bool,
+    /// Incarnation of this worker. Responses to requests of an earlier incarnation are ignored.
+    pub incarnation: Incarnation,
+    /// Fixed bug that a test has enabled again.
+    pub bug: Option<Bug>,
+    /// A cached list of receivers (a *tag*) is dropped when it was unused for this long. Unit: ms.
+    pub tag_expire_ms: u64,
+    /// A channel unused for this long leaves memory. Unit: ms.
+    pub idle_ttl_ms: u64,
+    /// With more channels than this in memory, unused channels are dropped after a short time.
+    pub channels_max: usize,
+    /// Maximum number of messages per append of a channel.
+    pub batch_messages_max: usize,
+    /// Maximum number of bytes per append of a channel.
+    pub batch_bytes_max: usize,
+}
+
+impl Default for Rules {
+    fn default() -> Self {
+        Self {
+            person_allow_list_off: true,
+            conversations_enabled: true,
+            before_send: None,
+            pull_enabled: false,
+            plugins_required: false,
+            incarnation: 0,
+            bug: None,
+            tag_expire_ms: 1_200_000,
+            idle_ttl_ms: 600_000,
+            channels_max: 100_000,
+            batch_messages_max: 256,
+            batch_bytes_max: 512 << 10,
+        }
+    }
+}
+
+/// Counters for metrics.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct Counts {
+    /// Messages received.
+    pub received: u64,
+    /// Messages stored.
+    pub stored: u64,
+    /// Messages that were stored before.
+    pub duplicates: u64,
+    /// Messages refused.
+    pub refused: u64,
+    /// SENDs answered because their deadline had passed.
+    pub expired: u64,
+    /// Append requests.
+    pub appends: u64,
+    /// Channel batches that were retried.
+    pub append_retries: u64,
+    /// Delivers sent.
+    pub delivers: u64,
+    /// Tags built.
+    pub tags_built: u64,
+    /// Queries to the cluster.
+    pub queries: u64,
+    /// Messages distributed from the journal after a start.
+    pub replayed: u64,
+    /// Channel batches refused because the cluster knows a newer owner.
+    pub fenced: u64,
+    /// Requests to hooks.
+    pub hook_requests: u64,
+    /// Hook requests that timed out.
+    pub hook_timeouts: u64,
+    /// Unreadable items: a bug of another daemon.
+    pub malformed: u64,
+}
+
+/// Amounts in memory, for metrics and bounds.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct Sizes {
+    /// Channels in memory.
+    pub channels: usize,
+    /// Messages with Delivers in flight.
+    pub delivering: usize,
+    /// Bytes of messages that wait for distribution.
+    pub undistributed_bytes: usize,
+}
+
+/// State of a channel worker.
+#[derive(Debug, Default)]
+pub struct ChannelWorker {
+    pub(super) rules: Rules,
+    pub(super) channels: ChannelRegistry,
+    pub(super) buckets: Buckets,
+    pub(super) hooks: Hooks,
+    pub(super) pulls: PullRequests,
+    /// Versions of the rules of users.
+    pub(super) versions: RowVersions,
+    /// System accounts; `None`: not read yet.
+    pub(super) system_uids: Option<HashSet<Box<str>>>,
+    pub(super) appends: AppendQueue,
+    pub(super) distribution: Distribution,
+    pub(super) lookups: Lookups<QueryContext>,
+    /// Channels whose members could not be read. The next tick tries again.
+    pub(super) member_retries: Vec<usize>,
+    /// Messages create conversations: the configuration and the cluster allow it.
+    pub(super) creates_conversations: bool,
+    /// The cluster can write the text of a stream into its message.
+    pub(super) completes_streams: bool,
+    pub(super) conversation_requests: ConversationRequests,
+    /// Channels whose conversations could not be created. The next tick tries again.
+    pub(super) conversation_retries: Vec<usize>,
+    /// Channels or users that are moving between workers.
+    pub(super) bucket_move: Option<BucketMove>,
+    pub(super) counts: Counts,
+}
+
+impl ChannelWorker {
+    /// A worker that owns no buckets yet.
+    pub fn new(rules: Rules) -> Self {
+        Self { hooks: Hooks::new(rules.before_send.clone(), rules.plugins_required), rules, ..Self::default() }
+    }
+
+    /// Totals since the start.
+    pub fn counts(&self) -> Counts {
+        self.counts
+    }
+
+    pub fn sizes(&self) -> Sizes {
+        self.distribution.sizes(self.channels.iter().len())
+    }
+
+    /// Handles the first contact with a new incarnation of a sender. A user worker that has restarted may have lost notices about changed rules of
+    /// users, so cached permission data about users becomes stale.
+    pub fn on_new_sender(&mut self, sender: Sender) {
+        if sender.daemon == Daemon::Worker(Pool::User) {
+            self.versions.bump_all();
+        }
+    }
+
+    /// Handles one received item.
+    pub fn on_item(&mut self, sender: Sender, delivery: Delivery, now: Now, output: &mut impl Output) {
+        let origin = Origin::new(sender.id, delivery.position);
+        match delivery.kind {
+            Kind::ChannelSend => match item::ChannelSend::decode_with_message(&delivery.body) {
+                Ok((item, message, device)) => {
+                    output.trace_received(item.message.message_id);
+                    let mut incoming = Incoming::new(origin, &item, delivery.body.slice_ref(message), delivery.replay);
+                    if self.hooks.is_enabled() {
+                        self.init_hook_state(&mut incoming, &item, device);
+                    }
+                    self.accept_message(incoming, &item, now);
+                }
+                Err(_) => self.fail_malformed(origin, output),
+            },
+            Kind::Pulled | Kind::Verdict | Kind::SendHook => {
+                let decoded = match delivery.kind {
+                    Kind::Pulled => item::PullResponse::decode(&delivery.body).map(|item| self.on_pulled(&item, now, output)),
+                    Kind::Verdict => item::Verdict::decode(&delivery.body).map(|item| self.on_hook_response(&item, output)),
+                    _ => item::SendHook::decode(&delivery.body).map(|item| self.set_plugins_enabled(item.enabled)),
+                };
+                self.counts.malformed += u64::from(decoded.is_err());
+                output.settle(origin);
+            }
+            Kind::PersonRulesChanged => {
+                match item::PersonRulesChanged::decode(&delivery.body) {
+                    Ok(item) => self.versions.bump(item.uid),
+                    Err(_) => self.counts.malformed += 1,
+                }
+                output.settle(origin);
+            }
+            Kind::EditNotice => match self.enqueue_edit_notice(delivery.body, now) {
+                Ok(()) => output.settle(origin),
+                Err(_) => self.fail_malformed(origin, output),
+            },
+            _ => self.fail_malformed(origin, output),
+        }
+    }
+
+    /// Sets whether the messages of streams get their whole text at the end. If so, clients without support for EVENTs get such a message only when
+    /// its text is complete.
+    pub fn set_completes_streams(&mut self, enabled: bool) {
+        self.completes_streams = enabled;
+    }
+
+    /// Adds an encoded [`item::EditNotice`] to the queue of its channel, behind earlier messages.
+    ///
+    /// # Errors
+    /// It cannot be read.
+    pub(super) fn enqueue_edit_notice(&mut self, body: Bytes, now: Now) -> Result<(), DecodeError> {
+        let notice = item::EditNotice::decode(&body)?;
+        let index = self.channels.get_or_insert(notice.channel_id, notice.channel_type, now.mono_ms);
+        self.enqueue(index, OutgoingMessage { kind: Kind::EditNotice, ..OutgoingMessage::new(body) });
+        Ok(())
+    }
+
+    fn fail_malformed(&mut self, origin: Origin, output: &mut impl Output) {
+        self.counts.malformed += 1;
+        output.fail(origin);
+    }
+
+    fn accept_message(&mut self, incoming: Incoming, send: &item::ChannelSend<'_>, now: Now) {
+        self.counts.received += 1;
+        let index = self.channels.get_or_insert(send.channel_id, send.channel_type, now.mono_ms);
+        if incoming.dedup == DedupState::Pending {
+            self.query_stored(index, &incoming, &send.message);
+        }
+        if let Some(channel) = self.channels.mark_dirty(index) {
+            channel.incoming.push_back(incoming);
+        }
+    }
+
+    /// Processes all channels that changed since the last flush.
+    pub fn flush(&mut self, now: Now, output: &mut impl Output) {
+        while let Some(dirty) = self.channels.take_dirty() {
+            for index in dirty {
+                if let Some(channel) = self.channels.get_mut(index) {
+                    channel.dirty = false;
+                }
+                self.assign_verdicts(index, now, output);
+                self.distribute(index, now, output);
+                self.queue_conversations(index, now, output);
+            }
+        }
+        self.send_conversations(output);
+        self.start_appends(output);
+        self.send_hook_requests(now, output);
+        self.send_pulls(now, output);
+        self.send_lookups(output);
+    }
+
+    /// Gives verdicts to the messages of a channel, in order. Stops when permission data is missing.
+    fn assign_verdicts(&mut self, index: usize, now: Now, output: &mut impl Output) {
+        if !self.channels.get(index).is_some_and(|channel| self.buckets.is_open(channel.bucket)) {
+            return;
+        }
+        if self.creates_conversations
+            && self.channels.get(index).is_some_and(|channel| channel.incoming.iter().any(|message| !message.no_persist()))
+        {
+            self.query_conversations(index);
+        }
+        while let Some(origin) = self.channels.get(index).and_then(|channel| channel.incoming.front()).map(|front| front.origin) {
+            output.begin_item(origin);
+            let Some(verdict) = self.next_verdict(index, now) else { break };
+            let Some(channel) = self.channels.get_mut(index) else { break };
+            let Some(incoming) = channel.incoming.pop_front() else { break };
+            channel.append_queue.push_back(DecidedMessage { incoming, verdict });
+        }
+        output.end_item();
+        if self.hooks.is_enabled() {
+            self.let_api_messages_overtake(index);
+        }
+        self.advance_queue(index, now, output);
+    }
+
+    /// Runs with each tick: retries lookups and appends, applies deadlines, frees memory.
+    pub fn tick(&mut self, now: Now, output: &mut impl Output) {
+        let stalled = self.lookups.has_outstanding();
+        self.retry_lookups();
+        for index in std::mem::take(&mut self.member_retries) {
+            if let Some(channel) = self.channels.mark_dirty(index) {
+                channel.invalidate_receivers();
+            }
+        }
+        self.retry_conversations();
+        self.expire_hook_requests(now, output);
+        self.expire_pulls(now, output);
+        self.retry_appends(now, output);
+        if stalled || self.system_uids.is_none() {
+            // Refuse messages whose deadline has passed while they waited for a lookup.
+            self.channels.mark_dirty_where(|channel| channel.incoming.front().is_some_and(|first| Self::is_expired(first, now)));
+        }
+        self.unblock_all(now, output);
+        self.channels.sweep(&self.rules, now);
+    }
+
+    /// Number of messages that are accepted and not distributed. A graceful stop waits for them.
+    pub fn in_flight(&self) -> usize {
+        self.channels.message_count() + self.sizes().delivering
+    }
+
+    /// True when a client has waited for its response longer than [`SEND_DEADLINE`].
+    pub(super) fn is_expired(incoming: &Incoming, now: Now) -> bool {
+        incoming.wants_ack() && now.mono_ms >= incoming.accepted_ms.saturating_add(millis(SEND_DEADLINE))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,114 @@
+//! Guarantees that hold whatever happens to the replies of the cluster.
+
+use proptest::prelude::*;
+
+use super::*;
+
+/// One step of a history.
+#[derive(Debug, Clone, Copy)]
+enum Step {
+    Send(u8),
+    Flush,
+    Lookups,
+    /// Reply to the oldest append: stored, stored but the reply is lost, or not stored.
+    Append(u8),
+    Settle,
+    Tick,
+    /// A hook responds to any pending request: it allows the message, or changes it.
+    HookResponse(prop::sample::Index, bool),
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    prop_oneof![
+        4 => (0_u8..3).prop_map(Step::Send),
+        2 => Just(Step::Flush),
+        2 => Just(Step::Lookups),
+        3 => (0_u8..4).prop_map(Step::Append),
+        1 => Just(Step::Settle),
+        1 => Just(Step::Tick),
+        3 => (any::<prop::sample::Index>(), any::<bool>()).prop_map(|(pick, change)| Step::HookResponse(pick, change)),
+    ]
+}
+
+proptest! {
+    /// Whatever happens to replies: a channel has one append in flight; the log has the messages in the order in which they were sent, without
+    /// gaps or duplicates; every SEND is answered once, with its sequence; and everything is distributed in the order of the log.
+    #[test]
+    fn order_and_single_ack_hold_for_any_replies(steps in proptest::collection::vec(step(), 1..120), with_hook: bool) {
+        let before_send = with_hook.then(|| BeforeSendConfig { timeout_ms: 200, allow_on_timeout: true, ..BeforeSendConfig::default() });
+        let mut fixture = Fixture::new(Rules { batch_messages_max: 3, before_send, ..Rules::default() });
+        let names = ["u2@u1", "u3@u1", "u4@u1"];
+        let (mut sent, mut distributed) = (Vec::new(), Vec::new());
+        let mut last_id = 0;
+        let mut run = |fixture: &mut Fixture, step: Step| {
+            match step {
+                Step::Send(n) => {
+                    last_id += 1;
+                    let name = names[usize::from(n)];
+                    fixture.send(last_id, name, ChannelType::PERSON, "u1");
+                    sent.push((name, last_id));
+                }
+                Step::Flush => drop(fixture.flush()),
+                Step::Lookups => drop(fixture.respond_lookups()),
+                Step::Append(outcome) if !fixture.out.appends.is_empty() => {
+                    let (request_id, _, batches) = fixture.out.appends.remove(0);
+                    let reply = match outcome {
+                        0 => Err(Code::NotReady),
+                        1 => { fixture.cluster.append(&batches); Err(Code::UnknownOutcome) }
+                        _ => Ok(fixture.cluster.append(&batches)),
+                    };
+                    fixture.worker.on_append_reply(request_id, reply, fixture.now, &mut fixture.out);
+                    fixture.flush();
+                }
+                Step::Append(_) => {}
+                Step::HookResponse(pick, change) if !fixture.out.hook_requests.is_empty() => {
+                    let hook_request_id = fixture.out.hook_requests.remove(pick.index(fixture.out.hook_requests.len())).1;
+                    fixture.respond_hook(hook_request_id, if change { HookDecision::ReplacePayload(b"changed") } else { HookDecision::Allow }).flush();
+                }
+                Step::HookResponse(..) => {}
+                Step::Settle => {
+                    distributed.extend(fixture.out.delivers.iter().map(|deliver| deliver.0));
+                    fixture.settle_delivers();
+                }
+                Step::Tick => {
+                    fixture.now.mono_ms += 30;
+                    fixture.worker.tick(fixture.now, &mut fixture.out);
+                    fixture.flush();
+                }
+            }
+            // One append per channel at a time.
+            let mut appending = StdSet::new();
+            for (_, _, batches) in &fixture.out.appends {
+                let mut reader = Reader::new(batches);
+                while !reader.is_empty() {
+                    let batch = ChannelBatch::read(&mut reader).expect("own bytes");
+                    assert!(appending.insert(batch.channel_id.to_owned()), "two appends of one channel");
+                }
+            }
+        };
+        for next_step in steps {
+            run(&mut fixture, next_step);
+        }
+        for _ in 0..400 {
+            for next_step in [Step::Flush, Step::Lookups, Step::Tick, Step::Append(2), Step::Append(2), Step::Settle] {
+                run(&mut fixture, next_step);
+            }
+        }
+        for name in names {
+            let ids: Vec<i64> = sent.iter().filter(|(n, _)| *n == name).map(|(_, id)| *id).collect();
+            let log: Vec<i64> = fixture.cluster.log.iter().filter(|(entry, ..)| entry == name).map(|(_, id, _)| *id).collect();
+            prop_assert_eq!(&log, &ids);
+            let acks: Vec<_> = fixture.out.acks.iter().filter(|entry| ids.contains(&entry.0)).collect();
+            prop_assert_eq!(acks.iter().map(|entry| entry.0).collect::<Vec<_>>(), ids.clone());
+            for (seq, ack) in (1..).zip(&acks) {
+                prop_assert_eq!((ack.2, ack.3), (seq, Reason::SUCCESS));
+            }
+            let delivered: Vec<i64> = distributed.iter().copied().filter(|id| ids.contains(id)).collect();
+            prop_assert_eq!(delivered, ids);
+        }
+        prop_assert_eq!(fixture.worker.in_flight(), 0);
+        // Everything is settled, so the cursors are at the end of the journal.
+        let cursors = fixture.worker.buckets.unsaved_cursors(true);
+        prop_assert!(sent.is_empty() || cursors.iter().map(|entry| entry.index).max() == Some(fixture.cluster.index));
+    }
+}

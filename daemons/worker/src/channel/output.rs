@@ -1,0 +1,153 @@
+//! Carries out decisions of the channel pool: items to gateways and push workers, settlements, calls to the cluster.
+
+use bytes::Bytes;
+use wk_link::item::{self, Encoder};
+use wk_link::sender::Ticket;
+use wk_link::{Keep, Kind, LinkSet, Outgoing};
+use wk_proto::cluster::v1 as pb;
+use wk_telemetry::trace::{self, Step};
+use wk_types::{Bucket, ConnId, MessageId, ProcessAddr, Reason};
+
+use super::calls::Call;
+use super::handler::Output;
+use super::hooks::Hook;
+use crate::lazy_links::LazyLinks;
+use crate::origin::Origin;
+use crate::peers::Peers;
+
+#[derive(Debug)]
+pub struct Links {
+    /// To the gateways: SENDACKs.
+    pub gateways: LinkSet,
+    /// To the push workers.
+    pub push_workers: LinkSet,
+    /// To the apis: responses to their messages, and requests to the backend.
+    pub apis: LinkSet,
+    /// To the plugin host: messages that plugins check before they are stored.
+    pub plugins: LazyLinks,
+    /// Processes that send items to this worker.
+    pub peers: Peers,
+    /// Calls that the pool's task has to make.
+    pub calls: Vec<Call>,
+    encoder: Encoder,
+}
+
+impl Links {
+    pub fn new([gateways, push_workers, apis]: [LinkSet; 3], plugins: LazyLinks, peers: Peers) -> Self {
+        Self { gateways, push_workers, apis, plugins, peers, calls: Vec::new(), encoder: Encoder::default() }
+    }
+
+    /// Number of items that receivers have not settled.
+    pub fn pending(&self) -> usize {
+        self.gateways.pending_count() + self.push_workers.pending_count() + self.apis.pending_count() + self.plugins.pending()
+    }
+
+    pub(super) fn encode<'a>(&mut self, item: &impl item::Body<'a>) -> Bytes {
+        self.encoder.encode(item)
+    }
+
+    fn hook_links(&mut self, hook: Hook) -> &LinkSet {
+        match hook {
+            Hook::Backend => &self.apis,
+            Hook::Plugins => self.plugins.get(),
+        }
+    }
+}
+
+impl Output for Links {
+    fn trace_received(&mut self, message_id: MessageId) {
+        trace::record(Step::Dequeued, message_id);
+    }
+
+    fn begin_item(&mut self, origin: Origin) {
+        self.peers.end_item();
+        self.peers.resume_item(origin);
+    }
+
+    fn end_item(&mut self) {
+        self.peers.end_item();
+    }
+
+    fn settle(&mut self, origin: Origin) {
+        self.peers.settle(origin);
+    }
+
+    fn fail(&mut self, origin: Origin) {
+        self.peers.fail(origin);
+    }
+
+    fn send_sendack(&mut self, conn: ConnId, ack: &item::Sendack, code: pb::Code, origin: Origin) {
+        trace::record_response(Step::Decided, ack.message_id, ack.reason);
+        let outgoing = |body| Outgoing { bucket: Bucket::default(), kind: Kind::Sendack, body, keep: Keep::UntilReceived };
+        if conn.is_none() {
+            if let Some(api) = self.peers.sender_address(origin) {
+                let body = self.encoder.encode(&item::ApiSendack { ack: *ack, code: Some(code) });
+                self.apis.push_to(api, outgoing(body), origin.token());
+            }
+            return;
+        }
+        // A refused message must not be replayed: after a restart, this worker could store it, although the client was told that it was refused. So
+        // send the response first, and then settle the item in a way that rules out a replay.
+        let is_refused = ack.reason != Reason::SUCCESS;
+        let token = if is_refused { 0 } else { origin.token() };
+        self.gateways.push_to_conn(conn, outgoing(self.encoder.encode(ack)), token);
+        if is_refused {
+            self.peers.settle_no_replay(origin);
+        }
+    }
+
+    fn send_deliver(&mut self, target: ProcessAddr, bucket: Bucket, deliver: &item::Deliver<'_>, keep: Keep, token: u64) {
+        trace::record_partial(Step::Distributed, deliver.message.message_id, deliver.receivers.len().into());
+        let body = self.encoder.encode(deliver);
+        self.push_workers.push_to(target, Outgoing { bucket, kind: Kind::Deliver, body, keep }, token);
+    }
+
+    fn send_event(&mut self, target: ProcessAddr, bucket: Bucket, event: &item::EventOut<'_>) {
+        let body = self.encoder.encode(event);
+        self.push_workers.push_to(target, Outgoing { bucket, kind: Kind::EventOut, body, keep: Keep::UntilReceived }, 0);
+    }
+
+    fn send_edit_notice(&mut self, target: ProcessAddr, bucket: Bucket, notice: &item::EditNotice<'_>) {
+        let body = self.encoder.encode(notice);
+        self.push_workers.push_to(target, Outgoing { bucket, kind: Kind::EditNotice, body, keep: Keep::UntilReceived }, 0);
+    }
+
+    fn send_hook_request(&mut self, hook: Hook, request: &item::HookRequest<'_>) -> Ticket {
+        let body = self.encoder.encode(request);
+        self.hook_links(hook).push_to_slot(0, Outgoing { bucket: Bucket::default(), kind: Kind::Ask, body, keep: Keep::UntilSettled }, 0)
+    }
+
+    fn send_pull(&mut self, request: &item::PullRequest<'_>) -> Ticket {
+        let body = self.encoder.encode(request);
+        self.apis.push_to_slot(0, Outgoing { bucket: Bucket::default(), kind: Kind::Pull, body, keep: Keep::UntilSettled }, 0)
+    }
+
+    fn settle_request(&mut self, hook: Hook, ticket: Ticket) {
+        // Settle the request, so that it is not repeated when its receiver crashes.
+        self.hook_links(hook).settle(ticket);
+    }
+
+    fn send_lookup(&mut self, request_id: usize, queries: Vec<pb::Query>) {
+        self.calls.push(Call::Lookup(request_id, queries));
+    }
+
+    fn load_members(&mut self, channel_index: usize, epoch: u32, list: pb::ListKey) {
+        self.calls.push(Call::LoadMembers(channel_index, epoch, list));
+    }
+
+    fn create_conversations(&mut self, request_id: usize, changes: Vec<pb::Command>) {
+        self.calls.push(Call::CreateConversations(request_id, changes));
+    }
+
+    fn send_append(&mut self, request_id: usize, channel_count: u32, batches: Bytes) {
+        self.calls.push(Call::Append(request_id, channel_count, batches));
+    }
+
+    fn activate(&mut self, activation_id: u64, buckets: Vec<u16>) {
+        self.calls.push(Call::Activate(activation_id, buckets));
+    }
+
+    fn is_congested(&self) -> bool {
+        self.push_workers.is_congested()
+    }
+}

@@ -1,0 +1,346 @@
+//! Decides whether a message may be sent (its *verdict*). The data for this decision, such as bans and membership, is cached. Missing data is
+//! queried from the cluster.
+
+use wk_link::record::Message;
+use wk_proto::cluster::v1 as pb;
+use wk_types::channel::{SYSTEM_UID, addressee, base_id, person_peer};
+use wk_types::permission::{self, ChannelFlags, MissingData, PermissionData, PermissionQuery};
+use wk_types::{ChannelType, Reason};
+
+use prost::Message as _;
+
+use super::conversation_setup;
+use super::handler::{ChannelWorker, Output};
+use super::state::{Channel, Incoming, SenderPermissions, Verdict};
+use crate::limits::{LOOKUP_QUERIES_MAX, SENDERS_PER_CHANNEL_MAX};
+use crate::lookups::DedupState;
+use crate::origin::Now;
+
+/// Number of messages, from the front of the queue, whose permission data is queried in the same lookup.
+const PREFETCH_MESSAGES_MAX: usize = 256;
+
+/// Query of a lookup, with the channel that needs the response.
+#[derive(Debug, Clone)]
+pub struct QueryContext {
+    channel_index: usize,
+    epoch: u32,
+    version: u32,
+    kind: QueryKind,
+}
+
+impl QueryContext {
+    /// Query whose response stays valid when rows change.
+    pub(super) fn new(channel_index: usize, kind: QueryKind) -> Self {
+        Self { channel_index, epoch: 0, version: 0, kind }
+    }
+}
+
+/// Subject of a query.
+#[derive(Debug, Clone)]
+pub(super) enum QueryKind {
+    /// Permission data about the channel or a sender.
+    Permission(MissingData, Box<str>),
+    /// Whether the message with this id is stored. If the flag is true, an earlier attempt with another id counts too.
+    Dedup(i64, bool),
+    /// Conversation of a user whose uid is part of the channel id.
+    Conversation(Box<str>),
+}
+
+impl ChannelWorker {
+    /// Verdict for the first message in the queue. `None` if there is no message, or if missing permission data had to be queried.
+    pub(super) fn next_verdict(&mut self, index: usize, now: Now) -> Option<Verdict> {
+        if self.rules.pull_enabled
+            && let Some(verdict) = self.pull_verdict(index, now)
+        {
+            return verdict;
+        }
+        self.channels.get_mut(index)?.permissions.expire_ban(now.unix_ms);
+        let channel = self.channels.get(index)?;
+        let front = channel.incoming.front()?;
+        if front.lookup_failed {
+            return Some(Verdict::Refuse(Reason::SYSTEM_ERROR));
+        }
+        match front.dedup {
+            DedupState::Pending if Self::is_expired(front, now) => return Some(Verdict::Refuse(Reason::SYSTEM_ERROR)),
+            DedupState::Pending => return None,
+            DedupState::Stored(id, seq) => return Some(Verdict::Duplicate(id, seq)),
+            DedupState::NotNeeded | DedupState::NotStored => {}
+        }
+        match self.check_permission(channel, front) {
+            Some(Ok(Reason::SUCCESS)) if Self::is_expired(front, now) => Some(Verdict::Refuse(Reason::SYSTEM_ERROR)),
+            Some(Ok(Reason::SUCCESS)) if self.hooks.is_enabled() => self.hooks_verdict(index),
+            Some(Ok(Reason::SUCCESS)) => Some(front.verdict_if_allowed()),
+            Some(Ok(reason)) => Some(Verdict::Refuse(reason)),
+            // Unreadable message: refuse it, and count a bug of the sending daemon.
+            None => {
+                self.counts.malformed += 1;
+                Some(Verdict::Refuse(Reason::SYSTEM_ERROR))
+            }
+            Some(Err(_)) if Self::is_expired(front, now) => Some(Verdict::Refuse(Reason::SYSTEM_ERROR)),
+            Some(Err(_)) => {
+                self.prefetch_permissions(index);
+                None
+            }
+        }
+    }
+
+    /// Checks permission with the cached data; `None` when the message cannot be read.
+    pub(super) fn check_permission(&self, channel: &Channel, incoming: &Incoming) -> Option<Result<Reason, MissingData>> {
+        let message = incoming.message()?;
+        let query = PermissionQuery {
+            kind: channel.key.kind,
+            channel_id: &channel.key.id,
+            from_uid: message.from_uid,
+            system_device: incoming.from_api,
+        };
+        Some(permission::check(&query, &self.permission_data(channel, message.from_uid)))
+    }
+
+    fn permission_data(&self, channel: &Channel, from_uid: &str) -> PermissionData {
+        let is_person = channel.key.kind == ChannelType::PERSON;
+        let peer = addressee(channel.key.kind, &channel.key.id, from_uid);
+        let sender = channel.permissions.senders.get(from_uid).copied().unwrap_or_default();
+        // The lists of a user are changed by that user's worker, which raises the version. Data of an older version is stale.
+        let is_fresh = peer.is_none_or(|peer_uid| sender.version == self.versions.get(peer_uid));
+        let if_fresh = |value: Option<bool>| value.filter(|_| is_fresh);
+        let info = channel
+            .permissions
+            .info
+            .filter(|_| !is_person || channel.permissions.info_version == self.versions.get(base_id(&channel.key.id)));
+        PermissionData {
+            info,
+            system_sender: self.is_system_uid(from_uid),
+            system_receiver: peer.map_or(Some(false), |peer_uid| self.is_system_uid(peer_uid)),
+            denied: if_fresh(sender.denied),
+            blocked_by_addressee: if_fresh(sender.blocked_by_addressee),
+            member: if_fresh(sender.member),
+            has_allow_list: channel.permissions.has_allow_list,
+            allowed: if_fresh(sender.allowed),
+            person_allow_list_off: self.rules.person_allow_list_off,
+        }
+    }
+
+    fn is_system_uid(&self, uid: &str) -> Option<bool> {
+        if uid == SYSTEM_UID {
+            return Some(true);
+        }
+        self.system_uids.as_ref().map(|set| set.contains(uid))
+    }
+
+    /// Sets the system accounts that were read from the cluster.
+    pub fn set_system_uids(&mut self, uids: Vec<String>) {
+        let is_first_load = self.system_uids.is_none();
+        self.system_uids = Some(uids.into_iter().map(Into::into).collect());
+        if is_first_load {
+            self.channels.mark_dirty_where(|channel| !channel.incoming.is_empty());
+        }
+    }
+
+    /// Queries the permission data that is missing for the first messages of a channel.
+    pub(super) fn prefetch_permissions(&mut self, index: usize) {
+        let Some(channel) = self.channels.get(index) else { return };
+        let mut missing: Vec<(Box<str>, MissingData)> = Vec::new();
+        for incoming in channel.incoming.iter().take(PREFETCH_MESSAGES_MAX) {
+            let Some(Err(missing_data)) = self.check_permission(channel, incoming) else { continue };
+            let Some(message) = incoming.message() else { continue };
+            match missing.iter_mut().find(|(uid, _)| **uid == *message.from_uid) {
+                Some((_, combined)) => *combined = combined.with(missing_data),
+                None => missing.push((message.from_uid.into(), missing_data)),
+            }
+        }
+        for (uid, missing_data) in missing {
+            self.query_permissions(index, &uid, missing_data);
+        }
+    }
+
+    /// Queries permission data that has no outstanding query. System accounts are left out: the pool reads them periodically.
+    fn query_permissions(&mut self, index: usize, uid: &str, missing_data: MissingData) {
+        let channel_version = self.channels.get(index).map_or(0, |state| self.versions.get(base_id(&state.key.id)));
+        let peer = self.channels.get(index).and_then(|state| addressee(state.key.kind, &state.key.id, uid));
+        let peer_version = peer.map_or(0, |peer| self.versions.get(peer));
+        let Some(channel) = self.channels.get_mut(index) else { return };
+        if channel.permissions.senders.len() >= SENDERS_PER_CHANNEL_MAX && !channel.permissions.senders.contains_key(uid) {
+            channel.permissions.senders.retain(|_, sender| !sender.pending.is_empty());
+        }
+        let epoch = channel.permissions.epoch;
+        for need in [
+            MissingData::INFO,
+            MissingData::HAS_ALLOW_LIST,
+            MissingData::DENIED,
+            MissingData::BLOCKED_BY_ADDRESSEE,
+            MissingData::MEMBER,
+            MissingData::ALLOWED,
+        ] {
+            let is_channel_level = matches!(need, MissingData::INFO | MissingData::HAS_ALLOW_LIST);
+            if !missing_data.contains(need) {
+                continue;
+            }
+            let pending = if is_channel_level {
+                &mut channel.permissions.pending
+            } else {
+                let sender_data = channel.permissions.senders.entry_ref(uid).or_insert_with(SenderPermissions::default);
+                if sender_data.version != peer_version {
+                    // The cached permission data and queries belong to older rules.
+                    *sender_data = SenderPermissions { version: peer_version, ..SenderPermissions::default() };
+                }
+                &mut sender_data.pending
+            };
+            if pending.contains(need) {
+                continue;
+            }
+            let Some(query) = permission_query(&channel.key.id, channel.key.kind, uid, need) else { continue };
+            *pending = pending.with(need);
+            channel.pending_queries += 1;
+            let version = if is_channel_level { channel_version } else { peer_version };
+            self.lookups
+                .enqueue(QueryContext { channel_index: index, epoch, version, kind: QueryKind::Permission(need, uid.into()) }, query);
+        }
+    }
+
+    /// Queries whether a message is stored. A replayed message is looked up by its id. A message that hooks may see is also looked up by sender,
+    /// `client_msg_no` and payload, to find earlier attempts.
+    pub(super) fn query_stored(&mut self, index: usize, incoming: &Incoming, message: &Message<'_>) {
+        let Some(channel) = self.channels.get_mut(index) else { return };
+        let by_payload = incoming.hook_state.is_some() && !message.client_msg_no.is_empty();
+        let key = pb::StoredKey {
+            channel: Some(channel_ref(&channel.key.id, channel.key.kind)),
+            message_id: incoming.message_id,
+            from_uid: message.from_uid.to_owned(),
+            client_msg_no: message.client_msg_no.to_owned(),
+            payload: by_payload.then(|| message.payload.to_vec()),
+        };
+        channel.pending_queries += 1;
+        let query = pb::Query { of: Some(pb::query::Of::Stored(key)) };
+        self.lookups.enqueue(QueryContext::new(index, QueryKind::Dedup(incoming.message_id, by_payload)), query);
+    }
+
+    /// Sends all collected queries, at most [`LOOKUP_QUERIES_MAX`] in each request.
+    pub(super) fn send_lookups(&mut self, output: &mut impl Output) {
+        while let Some((request_id, queries)) = self.lookups.next_request(LOOKUP_QUERIES_MAX) {
+            self.counts.queries += u64::try_from(queries.len()).unwrap_or(0);
+            output.send_lookup(request_id, queries);
+        }
+    }
+
+    /// Handles the responses to a lookup; `None`: the whole lookup failed, and the next tick retries it.
+    pub fn on_lookup_done(&mut self, request_id: usize, responses: Option<Vec<pb::Answer>>) {
+        for ((context, query), response) in self.lookups.complete(request_id, responses).into_iter().flatten() {
+            if response.error.as_ref().is_some_and(|error| error.code().is_retryable()) {
+                self.lookups.retry_later(context, query);
+            } else if let Some(channel) = self.channels.mark_dirty(context.channel_index) {
+                apply_response(channel, &context, Some(&response).filter(|response| response.error.is_none()));
+            }
+        }
+    }
+
+    /// Retries failed queries.
+    pub(super) fn retry_lookups(&mut self) {
+        self.lookups.requeue_failed(|context| {
+            // Use the current version, because the row is read after this moment.
+            if let (QueryKind::Permission(need, uid), Some(channel)) = (&context.kind, self.channels.get(context.channel_index)) {
+                let is_channel_level = matches!(*need, MissingData::INFO | MissingData::HAS_ALLOW_LIST);
+                let subject =
+                    if is_channel_level { Some(base_id(&channel.key.id)) } else { addressee(channel.key.kind, &channel.key.id, uid) };
+                context.version = subject.map_or(0, |id| self.versions.get(id));
+            }
+        });
+    }
+}
+
+/// Applies one response. `None`: the data cannot be read, and the messages that need it are refused.
+fn apply_response(channel: &mut Channel, context: &QueryContext, response: Option<&pb::Answer>) {
+    channel.pending_queries = channel.pending_queries.saturating_sub(1);
+    match &context.kind {
+        QueryKind::Dedup(id, by_payload) => {
+            let found = response
+                .filter(|stored| stored.number != 0 && (*by_payload || stored.message_id == *id))
+                .map(|stored| (stored.message_id, stored.number));
+            if let Some(incoming) =
+                channel.incoming.iter_mut().find(|message| message.message_id == *id && message.dedup == DedupState::Pending)
+            {
+                // Without a response, assume that it is not stored: the append finds a stored message by itself.
+                incoming.dedup = found.map_or(DedupState::NotStored, |(id, seq)| DedupState::Stored(id, seq));
+            }
+        }
+        QueryKind::Conversation(uid) => conversation_setup::apply_response(channel, uid, response),
+        QueryKind::Permission(need, uid) => {
+            // Ignore responses to queries from before a change of rows. The next verdict queries again.
+            if channel.permissions.epoch == context.epoch {
+                match response {
+                    Some(response) => cache_permission(channel, *need, uid, context.version, response),
+                    None => refuse_waiting(channel, uid),
+                }
+            }
+        }
+    }
+}
+
+fn cache_permission(channel: &mut Channel, need: MissingData, uid: &str, version: u32, response: &pb::Answer) {
+    match need {
+        MissingData::INFO => {
+            let row = response.value.as_deref().map(pb::ChannelInfoRow::decode).transpose();
+            channel.permissions.pending = channel.permissions.pending.without(need);
+            match row {
+                Ok(row) => {
+                    let row = row.unwrap_or_default();
+                    channel.permissions.info = Some(ChannelFlags { ban: row.ban, disband: row.disband });
+                    channel.permissions.ban_until_ms = row.banned.map_or(0, |ban| ban.until_ms);
+                    channel.permissions.info_version = version;
+                }
+                Err(_) => refuse_waiting(channel, uid),
+            }
+        }
+        MissingData::HAS_ALLOW_LIST => {
+            channel.permissions.pending = channel.permissions.pending.without(need);
+            channel.permissions.has_allow_list = Some(response.number > 0);
+        }
+        _ => {
+            let Some(sender_data) = channel.permissions.senders.get_mut(uid).filter(|sender| sender.version == version) else { return };
+            sender_data.pending = sender_data.pending.without(need);
+            let value = Some(response.number > 0);
+            match need {
+                MissingData::DENIED => sender_data.denied = value,
+                MissingData::BLOCKED_BY_ADDRESSEE => sender_data.blocked_by_addressee = value,
+                MissingData::MEMBER => sender_data.member = value,
+                _ => sender_data.allowed = value,
+            }
+        }
+    }
+}
+
+/// Refuses the waiting messages of a sender, because permission data cannot be read. The next message queries again.
+fn refuse_waiting(channel: &mut Channel, uid: &str) {
+    channel.permissions.pending = MissingData::NONE;
+    channel.permissions.senders.remove(uid);
+    for incoming in &mut channel.incoming {
+        incoming.lookup_failed |= incoming.message().is_some_and(|message| message.from_uid == uid);
+    }
+}
+
+fn channel_ref(id: &str, kind: ChannelType) -> pb::ChannelRef {
+    pb::ChannelRef { id: id.to_owned(), r#type: u32::from(kind.0) }
+}
+
+/// The query for one kind of permission data; `None` when a person channel has no peer.
+fn permission_query(id: &str, kind: ChannelType, uid: &str, need: MissingData) -> Option<pb::Query> {
+    use pb::query::Of;
+    // Lists are stored under the channel id without the command suffix. For a person channel, they are stored under the receiver's uid.
+    let list = |list: pb::List| {
+        let owner = if kind == ChannelType::PERSON { person_peer(id, uid)? } else { base_id(id) };
+        Some(pb::ListKey { list: list.into(), channel: Some(channel_ref(owner, kind)) })
+    };
+    let contains = |list_kind: pb::List| Some(Of::Contains(pb::MemberKey { list: Some(list(list_kind)?), member: uid.to_owned() }));
+    let subject = match need {
+        // The info row is stored under the internal id, including the command suffix.
+        MissingData::INFO => Of::Row(pb::RowKey { table: pb::Table::ChannelInfo.into(), id: id.to_owned(), sub: u32::from(kind.0) }),
+        MissingData::HAS_ALLOW_LIST => Of::Count(list(pb::List::Allow)?),
+        MissingData::DENIED => contains(pb::List::Deny)?,
+        MissingData::BLOCKED_BY_ADDRESSEE => {
+            let channel = Some(channel_ref(addressee(kind, id, uid)?, ChannelType::PERSON));
+            Of::Contains(pb::MemberKey { list: Some(pb::ListKey { list: pb::List::Deny.into(), channel }), member: uid.to_owned() })
+        }
+        MissingData::MEMBER => contains(pb::List::Subscribers)?,
+        _ => contains(pb::List::Allow)?,
+    };
+    Some(pb::Query { of: Some(subject) })
+}

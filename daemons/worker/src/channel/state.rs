@@ -1,0 +1,377 @@
+//! One channel in memory: its messages, and the cached data (bans, lists of members) that permission checks need.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hashbrown::HashMap;
+use wk_link::Kind;
+use wk_link::item::ChannelSend;
+use wk_link::record::Message;
+use wk_proto::cluster::v1::Code;
+use wk_types::permission::{ChannelFlags, MissingData};
+use wk_types::{Bucket, ChannelKey, ConnId, MessageId, MessageSeq, Reason};
+use wk_wire::Flags;
+
+use super::conversation_setup::ConversationState;
+use super::hooks::HookState;
+use super::pull::PullState;
+use super::tag::Tag;
+use crate::lookups::DedupState;
+use crate::origin::{Now, Origin};
+
+/// Explicit list of receivers of a message.
+pub type Uids = Box<[Box<str>]>;
+
+/// Message that a channel has received.
+#[derive(Debug)]
+pub struct Incoming {
+    /// Item that contained the message.
+    pub origin: Origin,
+    /// Connection that gets the response.
+    pub conn: ConnId,
+    /// Time when the message was accepted. Unit: monotonic ms.
+    pub accepted_ms: u64,
+    /// Sent through the HTTP API, so no client waits for a SENDACK.
+    pub from_api: bool,
+    /// The item was sent before and is replayed.
+    pub replay: bool,
+    /// Whether the message is already stored. Only queried for replays, and for messages that hooks see.
+    pub dedup: DedupState,
+    /// The data for the permission check cannot be read, so the message is refused.
+    pub lookup_failed: bool,
+    /// The client was answered already, because the deadline passed while the outcome was unknown.
+    pub responded: bool,
+    /// Channel id as the sender wrote it, if it cannot be derived from the internal id.
+    pub sender_channel_id: Box<str>,
+    /// Receivers that replace the members of the channel. Only for messages that are not stored.
+    pub receivers: Option<Uids>,
+    /// The encoded message.
+    pub message: Bytes,
+    pub message_id: MessageId,
+    pub flags: u8,
+    /// State of the hooks for this message; `None` without hooks.
+    pub hook_state: Option<Box<HookState>>,
+}
+
+impl Incoming {
+    /// Message of an item. `message` has its encoded bytes.
+    pub fn new(origin: Origin, send: &ChannelSend<'_>, message: Bytes, replay: bool) -> Self {
+        let is_persistent = !Flags::from_byte(send.message.flags).no_persist();
+        Self {
+            origin,
+            conn: send.conn,
+            accepted_ms: send.accepted_ms,
+            from_api: send.system_device,
+            replay,
+            dedup: if replay && is_persistent { DedupState::Pending } else { DedupState::NotNeeded },
+            lookup_failed: false,
+            responded: false,
+            sender_channel_id: send.sender_channel_id.into(),
+            receivers: (!is_persistent && !send.receivers.is_empty()).then(|| send.receivers.iter().map(Into::into).collect()),
+            message,
+            message_id: send.message.message_id,
+            flags: send.message.flags,
+            hook_state: None,
+        }
+    }
+
+    /// Decodes the message; `None` if it is unreadable.
+    pub fn message(&self) -> Option<Message<'_>> {
+        Message::decode(&self.message).ok()
+    }
+
+    /// True when the message is not stored.
+    pub fn no_persist(&self) -> bool {
+        Flags::from_byte(self.flags).no_persist()
+    }
+
+    /// Verdict if the sender is allowed to write.
+    pub fn verdict_if_allowed(&self) -> Verdict {
+        if self.no_persist() { Verdict::DistributeOnly } else { Verdict::Store }
+    }
+
+    /// True when a client waits for a SENDACK.
+    pub fn wants_ack(&self) -> bool {
+        !self.from_api && !self.conn.is_none()
+    }
+}
+
+/// Decision about a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verdict {
+    /// Store it, then distribute it.
+    Store,
+    /// Distribute it without storing it.
+    DistributeOnly,
+    /// Refuse it for this reason.
+    Refuse(Reason),
+    /// The cluster did not store it, with this error.
+    StoreFailed(Code),
+    /// It is already stored, under this id and sequence.
+    Duplicate(MessageId, MessageSeq),
+}
+
+/// Message with its verdict.
+#[derive(Debug)]
+pub struct DecidedMessage {
+    pub incoming: Incoming,
+    pub verdict: Verdict,
+}
+
+/// Append of a channel that is in flight or waits for a retry.
+#[derive(Debug)]
+pub struct Append {
+    /// Entries taken from the queue, in order. The batch contains those to store; the others are answered together with them.
+    pub entries: Vec<DecidedMessage>,
+    /// Encoded batch of this channel in the request. Retries send it unchanged.
+    pub frame: Bytes,
+    /// Number of messages in the frame.
+    pub message_count: usize,
+    /// Number of attempts.
+    pub attempts: u32,
+    /// An attempt had an unknown outcome, so the messages may be stored.
+    pub outcome_unknown: bool,
+    /// A request with this append is in flight.
+    pub in_flight: bool,
+    /// Journal index from [`super::cursor::CursorTracker::begin_append`]. The cursor does not pass it until this append has ended.
+    pub cursor_floor: u64,
+}
+
+/// Message that waits for its distribution.
+#[derive(Debug)]
+pub struct OutgoingMessage {
+    /// Encoded message. For the kinds [`Kind::EventOut`] and [`Kind::EditNotice`], the item without receivers.
+    pub message: Bytes,
+    /// Kind of the item that push workers get.
+    pub kind: Kind,
+    /// Sequence; 0 if not stored.
+    pub seq: MessageSeq,
+    /// Time when the message was stored. Unit: s since 1970.
+    pub timestamp_s: i64,
+    /// Connection of the sender, which gets no copy.
+    pub sender_conn: ConnId,
+    /// Channel id as the sender wrote it, if it cannot be derived from the internal id.
+    pub sender_channel_id: Box<str>,
+    /// Receivers that replace the members of the channel.
+    pub receivers: Option<Uids>,
+    /// Journal index; 0: the cursor does not wait for this message.
+    pub journal_index: u64,
+    /// [`super::cursor::CursorTracker::generation`] of the cursor that waits for this message.
+    pub cursor_generation: u32,
+    /// Response to an unstored message, sent once the push workers have the message.
+    pub deferred_ack: Option<DeferredAck>,
+    /// The message was edited after it was stored. If it is the message of a stream, that stream has ended.
+    pub edited: bool,
+    /// Item that is settled when the push workers have settled the message.
+    pub item_to_settle: Option<Origin>,
+}
+
+impl OutgoingMessage {
+    /// Unstored message or event for all members.
+    pub fn new(message: Bytes) -> Self {
+        Self {
+            message,
+            kind: Kind::Deliver,
+            seq: 0,
+            timestamp_s: 0,
+            sender_conn: ConnId::NONE,
+            sender_channel_id: Box::default(),
+            receivers: None,
+            journal_index: 0,
+            cursor_generation: 0,
+            deferred_ack: None,
+            edited: false,
+            item_to_settle: None,
+        }
+    }
+}
+
+/// Response to an unstored message, due when the push workers have the message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DeferredAck {
+    /// Item to settle.
+    pub origin: Origin,
+    pub message_id: MessageId,
+}
+
+/// Last change of membership of each user: true if the user joined, false if the user left.
+pub type MemberDelta = HashMap<Box<str>, bool>;
+
+/// Receivers of a channel.
+#[derive(Debug, Default)]
+pub enum TagState {
+    #[default]
+    Unknown,
+    /// The members are being read. Holds the [`PermissionCache::epoch`] at which the read began.
+    Loading(u32),
+    Ready(Arc<Tag>),
+}
+
+/// Cached permission data about one sender.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct SenderPermissions {
+    /// See [`wk_types::permission::PermissionData`].
+    pub denied: Option<bool>,
+    /// On the deny list of the user whom the channel id names.
+    pub blocked_by_addressee: Option<bool>,
+    /// See [`wk_types::permission::PermissionData`].
+    pub member: Option<bool>,
+    /// See [`wk_types::permission::PermissionData`].
+    pub allowed: Option<bool>,
+    /// Data with an outstanding query.
+    pub pending: MissingData,
+    /// Person channels: version of the receiver's rules when the data was queried.
+    pub version: u32,
+}
+
+/// Cached permission data about a channel.
+#[derive(Debug, Default)]
+pub struct PermissionCache {
+    /// Stored state.
+    pub info: Option<ChannelFlags>,
+    /// End of a temporary ban; 0: the ban has no end. Unit: ms since 1970.
+    pub ban_until_ms: i64,
+    /// Only for person channels: the row version for the channel id at the time when `info` was queried.
+    pub info_version: u32,
+    /// The allow list has entries.
+    pub has_allow_list: Option<bool>,
+    /// Data of the channel with an outstanding query.
+    pub pending: MissingData,
+    /// Permission data by sender.
+    pub senders: HashMap<Box<str>, SenderPermissions>,
+    /// Incremented with each change of the channel's rows. Responses to older queries are ignored.
+    pub epoch: u32,
+}
+
+impl PermissionCache {
+    /// Ends a temporary ban that has expired.
+    pub fn expire_ban(&mut self, now_ms: i64) {
+        if self.ban_until_ms != 0 && self.ban_until_ms <= now_ms {
+            self.ban_until_ms = 0;
+            self.info = self.info.map(|info| ChannelFlags { ban: false, ..info });
+        }
+    }
+}
+
+/// A channel in memory.
+#[derive(Debug)]
+pub struct Channel {
+    pub key: ChannelKey,
+    pub bucket: Bucket,
+    /// Messages without a verdict, in order.
+    pub incoming: VecDeque<Incoming>,
+    /// Messages with a verdict that wait to be appended or answered, in order.
+    pub append_queue: VecDeque<DecidedMessage>,
+    /// Append that is in flight or waits for a retry. A channel has at most one.
+    pub append: Option<Append>,
+    /// Messages that wait for their distribution, in order.
+    pub outgoing: VecDeque<OutgoingMessage>,
+    pub permissions: PermissionCache,
+    /// Conversations of the users whose uids are part of the channel id.
+    pub conversations: ConversationState,
+    /// State of the rows that the backend provides.
+    pub pull_state: PullState,
+    pub tag: TagState,
+    /// Changes of members since `tag` was built, or since the members are being read. The next message applies them to the tag. So a change is
+    /// cheap, however large the channel is.
+    pub member_delta: MemberDelta,
+    /// Last use of `tag`. Unit: monotonic ms.
+    pub tag_used_ms: u64,
+    /// Time when `tag` was built. Unit: monotonic ms.
+    pub tag_built_ms: u64,
+    /// Number of messages distributed with `tag`.
+    pub tag_uses: u64,
+    /// Time of the last message. Unit: monotonic ms.
+    pub last_used_ms: u64,
+    /// Outstanding queries about this channel. It stays in memory until they are answered.
+    pub pending_queries: u32,
+    /// The channel is in the list of changed channels.
+    pub dirty: bool,
+    /// The channel is in the list of channels that may have messages.
+    pub in_busy_list: bool,
+    /// The channel is in the queue for appends.
+    pub in_append_queue: bool,
+    /// Distribution of this channel is paused.
+    pub blocked: bool,
+}
+
+impl Channel {
+    /// A channel without cached permission data.
+    pub fn new(key: ChannelKey, now_ms: u64) -> Self {
+        let bucket = key.bucket();
+        Self {
+            key,
+            bucket,
+            incoming: VecDeque::new(),
+            append_queue: VecDeque::new(),
+            append: None,
+            outgoing: VecDeque::new(),
+            permissions: PermissionCache::default(),
+            conversations: ConversationState::Unknown,
+            pull_state: PullState::Unknown,
+            tag: TagState::Unknown,
+            member_delta: MemberDelta::default(),
+            tag_used_ms: now_ms,
+            tag_built_ms: now_ms,
+            tag_uses: 0,
+            last_used_ms: now_ms,
+            pending_queries: 0,
+            dirty: false,
+            in_busy_list: false,
+            in_append_queue: false,
+            blocked: false,
+        }
+    }
+
+    /// Sets newly built receivers.
+    pub fn set_tag(&mut self, tag: Arc<Tag>, now: Now) {
+        self.tag = TagState::Ready(tag);
+        self.tag_used_ms = now.mono_ms;
+        self.tag_built_ms = now.mono_ms;
+        self.tag_uses = 0;
+    }
+
+    /// Drops all cached permission data and receivers. Called when the channel's rows or lists have changed.
+    pub fn invalidate(&mut self) {
+        self.invalidate_permissions();
+        self.invalidate_receivers();
+    }
+
+    /// Drops cached permission data but keeps the receivers.
+    pub fn invalidate_permissions(&mut self) {
+        let epoch = self.permissions.epoch.wrapping_add(1);
+        self.permissions = PermissionCache { epoch, ..PermissionCache::default() };
+        self.conversations.invalidate();
+    }
+
+    /// Drops the receivers. The next message reads the members again.
+    pub fn invalidate_receivers(&mut self) {
+        self.tag = TagState::Unknown;
+        self.member_delta = MemberDelta::default();
+    }
+
+    /// Number of messages that are not yet distributed or answered.
+    pub fn message_count(&self) -> usize {
+        self.incoming.len() + self.append_queue.len() + self.outgoing.len() + self.append.as_ref().map_or(0, |append| append.message_count)
+    }
+
+    /// True when a message is not yet distributed or answered.
+    pub fn has_messages(&self) -> bool {
+        !self.incoming.is_empty() || !self.append_queue.is_empty() || self.append.is_some() || !self.outgoing.is_empty()
+    }
+
+    /// True when the channel can leave memory without losing anything.
+    pub fn is_idle(&self) -> bool {
+        self.incoming.is_empty()
+            && self.append_queue.is_empty()
+            && self.append.is_none()
+            && self.outgoing.is_empty()
+            && self.pending_queries == 0
+            && !self.conversations.is_busy()
+            && !self.dirty
+            && !self.in_append_queue
+            && !self.blocked
+            && !matches!(self.tag, TagState::Loading(_))
+    }
+}

@@ -1,0 +1,280 @@
+//! Decisions about streams: no I/O, no clocks. Resulting actions go to an [`Output`].
+
+use hashbrown::{Equivalent, HashMap};
+use slab::Slab;
+use wk_link::Delivery;
+use wk_link::item::{Body as _, Event, EventDone, EventOut, EventRefusal, MessagesDeleted};
+use wk_proto::cluster::v1 as pb;
+use wk_types::{Bucket, ChannelKey, ChannelType, Incarnation};
+
+use super::completion::{CompletedMessage, StreamEnd};
+use super::save_queue::SaveQueue;
+use super::session::{EventItem, LoadState, Session, StoredStream};
+use crate::clock::millis;
+use crate::fault::Bug;
+use crate::limits::{STREAM_ENDED_TTL, STREAM_IDLE_TTL, STREAM_TEXTS_BYTES_MAX, STREAMS_MAX};
+use crate::origin::{Now, Origin, Sender};
+
+/// Carries out decisions.
+pub trait Output {
+    /// Records the item that is being handled, so that a crash can be traced to it. Ends with [`Output::end_item`].
+    fn begin_item(&mut self, origin: Origin);
+    /// Records that no item is being handled.
+    fn end_item(&mut self);
+    /// Settles an item whose outcome would survive a crash of this process.
+    fn settle(&mut self, origin: Origin);
+    /// Settles an item that failed through a fault of this process.
+    fn fail(&mut self, origin: Origin);
+    /// Sends the response to an event to the api that waits for it.
+    fn respond(&mut self, api: Sender, response: &EventDone<'_>);
+    /// Sends an event to all receivers of the channel, behind the messages that are being distributed.
+    fn push_event(&mut self, channel: &ChannelKey, event: &EventOut<'_>);
+    /// Reads the stored state of these streams. The result is passed to [`Streams::on_loaded`].
+    fn load_streams(&mut self, streams: Vec<(usize, pb::EventsOf)>);
+    /// Writes the text of an ending stream into its message. [`Streams::on_completed`] gets the result.
+    fn complete_message(&mut self, stream: usize, stream_end: StreamEnd);
+    /// Sends one save request to the cluster. [`Streams::on_save_reply`] gets the result.
+    fn save_streams(&mut self, request_id: usize, commands: Vec<pb::Command>);
+    /// Sends a stream message with its complete text to the clients that have not got it yet, and notifies the others of the edit. `sender_channel_id` is the
+    /// channel id as the backend wrote it, if it cannot be derived from the internal id. Settles the item when the clients have the message.
+    fn send_completed(&mut self, channel: &ChannelKey, sender_channel_id: &str, completed: CompletedMessage, origin: Origin);
+}
+
+/// Counters for metrics.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct Counts {
+    /// Events received.
+    pub events: u64,
+    /// Save requests.
+    pub saves: u64,
+    /// Saves that were refused because another owner had saved the stream.
+    pub conflicts: u64,
+    /// Unreadable items: a bug of another daemon.
+    pub malformed: u64,
+}
+
+/// Name of a stream.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+struct StreamKey {
+    channel: ChannelKey,
+    client_msg_no: Box<str>,
+}
+
+/// Borrowed name for lookups. The fields have the order of [`StreamKey`], so that both types hash alike.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct StreamKeyRef<'a> {
+    channel_id: &'a str,
+    channel_type: ChannelType,
+    client_msg_no: &'a str,
+}
+
+impl Equivalent<StreamKey> for StreamKeyRef<'_> {
+    fn equivalent(&self, key: &StreamKey) -> bool {
+        let StreamKey { channel, client_msg_no } = key;
+        *self.client_msg_no == **client_msg_no && *self.channel_id == *channel.id && self.channel_type == channel.kind
+    }
+}
+
+/// Streams of a channel worker.
+#[derive(Debug, Default)]
+pub struct Streams {
+    pub(super) writer: Incarnation,
+    pub(super) sessions: Slab<Session>,
+    indexes: HashMap<StreamKey, usize>,
+    /// Sessions that the next flush processes.
+    pub(super) dirty: Vec<usize>,
+    pub(super) saves: SaveQueue,
+    last_sweep_ms: u64,
+    pub(super) counts: Counts,
+    bug: Option<Bug>,
+}
+
+/// Period of the sweep that drops unused streams. Unit: ms.
+const SWEEP_INTERVAL_MS: u64 = 5_000;
+
+impl Streams {
+    /// `writer`: incarnation of this worker. `bug`: fixed bug that a test has enabled again.
+    pub fn new(writer: Incarnation, bug: Option<Bug>) -> Self {
+        Self { writer, bug, ..Self::default() }
+    }
+
+    /// Totals since the start.
+    pub fn counts(&self) -> Counts {
+        self.counts
+    }
+
+    /// Number of streams in memory.
+    pub fn len(&self) -> usize {
+        self.sessions.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.sessions.is_empty()
+    }
+
+    /// True when no event of the matching buckets waits or is unsaved.
+    pub fn is_idle(&self, is_match: impl Fn(Bucket) -> bool) -> bool {
+        !self.sessions.iter().any(|(_, session)| !session.is_idle() && is_match(session.bucket()))
+    }
+
+    /// Current state of a stream; `None`: the stored state is current.
+    pub fn current_state(&self, channel_id: &str, channel_type: ChannelType, client_msg_no: &str) -> Option<pb::Events> {
+        let index = self.indexes.get(&StreamKeyRef { channel_id, channel_type, client_msg_no })?;
+        self.sessions.get(*index)?.current_state()
+    }
+
+    /// Handles one [`Event`].
+    pub fn on_item(&mut self, api: Sender, delivery: &Delivery, now: Now, output: &mut impl Output) {
+        let origin = Origin::new(api.id, delivery.position);
+        let Ok(event) = Event::decode(&delivery.body) else {
+            self.counts.malformed += 1;
+            return output.fail(origin);
+        };
+        self.counts.events += 1;
+        let Some(index) = self.get_or_insert(&event, now) else {
+            let refused = Some(EventRefusal::Busy);
+            let response = EventDone {
+                api_incarnation: api.incarnation,
+                event_number: event.event_number,
+                refusal: refused,
+                seq: 0,
+                status: "",
+                id: event.id,
+                from_uid: "",
+            };
+            output.respond(api, &response);
+            return output.settle(origin);
+        };
+        if let Some(session) = self.sessions.get_mut(index) {
+            session.push(EventItem { origin, api, replay: delivery.replay, responded: false, body: delivery.body.clone() }, now.mono_ms);
+        }
+        self.mark_dirty(index);
+    }
+
+    /// Returns the index of an event's stream. Creates the stream if it is new; `None`: the limit is reached.
+    fn get_or_insert(&mut self, event: &Event<'_>, now: Now) -> Option<usize> {
+        let channel_id = event.channel_id;
+        let channel_type = event.channel_type;
+        let client_msg_no = event.client_msg_no;
+        if let Some(index) = self.indexes.get(&StreamKeyRef { channel_id, channel_type, client_msg_no }) {
+            return Some(*index);
+        }
+        if self.sessions.len() >= STREAMS_MAX {
+            self.evict_oldest(STREAMS_MAX / 16);
+        }
+        if self.sessions.len() >= STREAMS_MAX {
+            return None;
+        }
+        let channel = ChannelKey::new(channel_id, channel_type);
+        let index = self.sessions.insert(Session::new(channel.clone(), client_msg_no, now.mono_ms));
+        self.indexes.insert(StreamKey { channel, client_msg_no: client_msg_no.into() }, index);
+        Some(index)
+    }
+
+    /// Makes the open streams of a channel read their stored state again, because their messages may have been deleted.
+    pub fn on_messages_deleted(&mut self, deleted: &MessagesDeleted<'_>) {
+        for (index, session) in &mut self.sessions {
+            if *session.channel.id == *deleted.channel_id && session.channel.kind == deleted.channel_type && !session.is_final() {
+                session.stale = true;
+                if !std::mem::replace(&mut session.dirty, true) {
+                    self.dirty.push(index);
+                }
+            }
+        }
+    }
+
+    /// Marks a stream, so that the next flush processes it.
+    pub(super) fn mark_dirty(&mut self, index: usize) {
+        if let Some(session) = self.sessions.get_mut(index)
+            && !std::mem::replace(&mut session.dirty, true)
+        {
+            self.dirty.push(index);
+        }
+    }
+
+    /// Processes all streams that changed since the last flush.
+    pub fn flush(&mut self, now: Now, output: &mut impl Output) {
+        let mut loads = Vec::new();
+        while let Some(index) = self.dirty.pop() {
+            let Some(session) = self.sessions.get_mut(index) else { continue };
+            session.dirty = false;
+            if session.begin_load() {
+                loads.push((index, session.storage_key()));
+                continue;
+            }
+            self.saves.events_since_batch += session.apply_queued(now, output);
+            self.schedule_save(index);
+        }
+        if !loads.is_empty() {
+            output.load_streams(loads);
+        }
+        self.start_completions(output);
+        self.start_saves(now, output);
+    }
+
+    /// Handles the stored states of some streams; `None`: they cannot be read, and the next tick tries again.
+    pub fn on_loaded(&mut self, indexes: Vec<usize>, stored: Option<Vec<StoredStream>>, now: Now) {
+        let Some(stored) = stored.filter(|stored| stored.len() == indexes.len()) else {
+            for index in indexes {
+                if let Some(session) = self.sessions.get_mut(index) {
+                    session.load_state = LoadState::NotLoaded;
+                }
+                self.saves.delay(now.mono_ms, index);
+            }
+            return;
+        };
+        for (index, mut stored) in indexes.into_iter().zip(stored) {
+            if self.bug == Some(Bug::EventsAppliedTwice) {
+                stored.events.absorbed.clear();
+            }
+            if let Some(session) = self.sessions.get_mut(index) {
+                session.on_loaded(stored);
+            }
+            self.mark_dirty(index);
+        }
+    }
+
+    /// Runs with each tick: retries, and drops unused streams.
+    pub fn tick(&mut self, now: Now) {
+        self.wake_delayed(now);
+        if now.mono_ms < self.last_sweep_ms.saturating_add(SWEEP_INTERVAL_MS) {
+            return;
+        }
+        self.last_sweep_ms = now.mono_ms;
+        let is_unused = |session: &Session, ttl| now.mono_ms >= session.last_used_ms.saturating_add(millis(ttl));
+        self.evict(|session| is_unused(session, if session.has_ended() { STREAM_ENDED_TTL } else { STREAM_IDLE_TTL }));
+        let bytes: usize = self.sessions.iter().map(|(_, session)| session.size_bytes()).sum();
+        if bytes > STREAM_TEXTS_BYTES_MAX {
+            self.evict_oldest(self.sessions.len() / 2);
+        }
+    }
+
+    /// Drops streams of buckets that another worker owns now.
+    pub fn retain_owned(&mut self, is_owned: impl Fn(Bucket) -> bool) {
+        self.evict(|session| !is_owned(session.bucket()));
+    }
+
+    /// Drops matching streams that are saved and idle.
+    fn evict(&mut self, predicate: impl Fn(&Session) -> bool) {
+        let indexes = &mut self.indexes;
+        self.sessions.retain(|_, session| {
+            let keep = session.dirty || session.in_next_batch || !session.is_idle() || !predicate(session);
+            if !keep {
+                let (channel_id, channel_type) = (&*session.channel.id, session.channel.kind);
+                indexes.remove(&StreamKeyRef { channel_id, channel_type, client_msg_no: &session.client_msg_no });
+            }
+            keep
+        });
+    }
+
+    /// Drops the least recently used streams, up to about `count`.
+    fn evict_oldest(&mut self, count: usize) {
+        let mut use_times: Vec<u64> = self.sessions.iter().map(|(_, session)| session.last_used_ms).collect();
+        if use_times.is_empty() {
+            return;
+        }
+        let (_, cutoff_ms, _) = use_times.select_nth_unstable(count.min(self.sessions.len() - 1));
+        let cutoff_ms = *cutoff_ms;
+        self.evict(|session| session.last_used_ms <= cutoff_ms);
+    }
+}

@@ -1,0 +1,222 @@
+//! Decides when streams are saved. Changed streams are saved together, once a second. An event that needs a save to take effect is saved at
+//! once.
+
+use std::collections::VecDeque;
+
+use prost::Message;
+use slab::Slab;
+use wk_link::item::EventRefusal;
+use wk_proto::cluster::v1::Code;
+
+use super::completion::CompletedMessage;
+use super::handler::{Output, Streams};
+use super::session::Session;
+use crate::clock::millis;
+use crate::limits::{
+    APPEND_RETRY_MAX_MS, APPEND_RETRY_MIN_MS, STREAM_ENDINGS_IN_FLIGHT, STREAM_SAVE_BYTES_MAX, STREAM_SAVE_EVENTS_MAX,
+    STREAM_SAVE_INTERVAL, STREAM_SAVES_IN_FLIGHT, STREAMS_PER_SAVE_MAX,
+};
+use crate::origin::Now;
+
+/// Saves that wait or are in flight.
+#[derive(Debug, Default)]
+pub(super) struct SaveQueue {
+    /// Streams that are saved with the next batch.
+    next_batch: Vec<usize>,
+    /// Streams whose save does not wait for a batch.
+    due: VecDeque<usize>,
+    /// Streams that are ending. The text of each is written into its message before the stream is saved. `completions_in_flight`: number of these writes in
+    /// flight.
+    to_complete: VecDeque<usize>,
+    completions_in_flight: usize,
+    /// Streams to process again at this time.
+    delayed: Vec<(u64, usize)>,
+    /// Streams of each request in flight.
+    in_flight: Slab<Vec<usize>>,
+    /// Events since the last batch.
+    pub events_since_batch: usize,
+    /// Time of the last batch.
+    last_batch_ms: u64,
+    /// No save waits for a batch.
+    immediate: bool,
+    /// From the next flush on, act as if `immediate` were set, for one `STREAM_SAVE_INTERVAL` period.
+    flush_requested: bool,
+    flush_until_ms: u64,
+}
+
+impl SaveQueue {
+    /// Processes a stream again after a delay.
+    pub(super) fn delay(&mut self, due_ms: u64, index: usize) {
+        self.delayed.push((due_ms, index));
+    }
+}
+
+impl Streams {
+    /// Sets whether every change is saved at once. This is switched on while buckets move.
+    pub fn set_immediate_saves(&mut self, enabled: bool) {
+        self.saves.immediate = enabled;
+    }
+
+    /// Saves all changes without waiting for a batch, including changes that are queued behind a save in flight. Used when this process stops, and
+    /// when the api that would repeat these events may be gone.
+    pub fn save_now(&mut self) {
+        self.saves.flush_requested = true;
+    }
+
+    /// Queues a stream for the save that it needs.
+    pub(super) fn schedule_save(&mut self, index: usize) {
+        let Some(session) = self.sessions.get_mut(index) else { return };
+        match session.save_can_wait() {
+            None => {}
+            Some(false) if session.ends_message(self.writer) => self.saves.to_complete.push_back(index),
+            Some(false) => self.saves.due.push_back(index),
+            Some(true) if std::mem::replace(&mut session.in_next_batch, true) => {}
+            Some(true) => self.saves.next_batch.push(index),
+        }
+    }
+
+    /// Writes the texts of ended streams into their messages, at most [`STREAM_ENDINGS_IN_FLIGHT`] at a time.
+    pub(super) fn start_completions(&mut self, output: &mut impl Output) {
+        while self.saves.completions_in_flight < STREAM_ENDINGS_IN_FLIGHT
+            && let Some(index) = self.saves.to_complete.pop_front()
+        {
+            if let Some(stream_end) = self.sessions.get_mut(index).and_then(Session::begin_completion) {
+                self.saves.completions_in_flight += 1;
+                output.complete_message(index, stream_end);
+            }
+        }
+    }
+
+    /// Handles the result of writing the text of a stream into its message. `Ok(None)`: there is no message for which clients wait.
+    pub fn on_completed(&mut self, index: usize, reply: Result<Option<CompletedMessage>, Code>, now: Now, output: &mut impl Output) {
+        self.saves.completions_in_flight -= 1;
+        let Some(session) = self.sessions.get_mut(index) else { return };
+        match reply {
+            Ok(completed) => {
+                session.on_completed(completed);
+                self.mark_dirty(index);
+            }
+            Err(code) if code.is_retryable() => self.schedule_retry(index, false, now),
+            Err(code) => self.on_save_refused(index, code, now, output),
+        }
+    }
+
+    /// Sends due saves, while fewer than [`STREAM_SAVES_IN_FLIGHT`] requests are in flight.
+    pub(super) fn start_saves(&mut self, now: Now, output: &mut impl Output) {
+        let saves = &mut self.saves;
+        if std::mem::take(&mut saves.flush_requested) {
+            saves.flush_until_ms = now.mono_ms.saturating_add(millis(STREAM_SAVE_INTERVAL));
+        }
+        let is_due = now.mono_ms < saves.flush_until_ms || now.mono_ms >= saves.last_batch_ms.saturating_add(millis(STREAM_SAVE_INTERVAL));
+        if saves.immediate || is_due || saves.events_since_batch >= STREAM_SAVE_EVENTS_MAX {
+            if !saves.next_batch.is_empty() {
+                (saves.last_batch_ms, saves.events_since_batch) = (now.mono_ms, 0);
+            }
+            for index in saves.next_batch.drain(..) {
+                if let Some(session) = self.sessions.get_mut(index) {
+                    session.in_next_batch = false;
+                }
+                saves.due.push_back(index);
+            }
+        }
+        while !self.saves.due.is_empty() && self.saves.in_flight.len() < STREAM_SAVES_IN_FLIGHT {
+            let mut streams = Vec::new();
+            let mut commands = Vec::new();
+            let mut bytes = 0;
+            while streams.len() < STREAMS_PER_SAVE_MAX
+                && bytes < STREAM_SAVE_BYTES_MAX
+                && let Some(index) = self.saves.due.pop_front()
+            {
+                let Some(session) = self.sessions.get_mut(index) else { continue };
+                if session.save_alone && !streams.is_empty() {
+                    self.saves.due.push_front(index);
+                    break;
+                }
+                let Some(save) = session.begin_save(self.writer) else { continue };
+                let is_isolated = session.save_alone;
+                streams.push(index);
+                bytes += save.iter().map(Message::encoded_len).sum::<usize>();
+                commands.extend(save);
+                if is_isolated {
+                    break;
+                }
+            }
+            if !streams.is_empty() {
+                self.counts.saves += 1;
+                let request_id = self.saves.in_flight.insert(streams);
+                output.save_streams(request_id, commands);
+            }
+        }
+    }
+
+    /// Handles the reply to a save request; `Err`: some of its saves may not be stored.
+    pub fn on_save_reply(&mut self, request_id: usize, reply: Result<(), Code>, now: Now, output: &mut impl Output) {
+        let Some(streams) = self.saves.in_flight.try_remove(request_id) else { return };
+        let is_batch = streams.len() > 1;
+        for index in streams {
+            let Some(session) = self.sessions.get_mut(index) else { continue };
+            match reply {
+                Ok(()) => {
+                    session.save_alone = false;
+                    session.on_saved(output);
+                }
+                Err(code) if code.is_retryable() => {
+                    self.schedule_retry(index, code == Code::UnknownOutcome, now);
+                    continue;
+                }
+                // One bad save makes the cluster refuse all, so each is sent alone. A full disk is different: it refuses all before anything is
+                // stored.
+                Err(code) if is_batch && code != Code::DiskFull => {
+                    session.save_alone = true;
+                    session.on_save_failed(true);
+                }
+                Err(code) => {
+                    self.on_save_refused(index, code, now, output);
+                    continue;
+                }
+            }
+            self.mark_dirty(index);
+        }
+    }
+
+    /// Plans another attempt of a save. `outcome_unknown`: the failed attempt may have been stored.
+    fn schedule_retry(&mut self, index: usize, outcome_unknown: bool, now: Now) {
+        let Some(session) = self.sessions.get_mut(index) else { return };
+        let attempts = session.on_save_failed(outcome_unknown);
+        let backoff_ms = (APPEND_RETRY_MIN_MS << attempts.saturating_sub(1).min(8)).min(APPEND_RETRY_MAX_MS);
+        self.saves.delay(now.mono_ms.saturating_add(backoff_ms), index);
+    }
+
+    /// Handles a save that was refused permanently.
+    fn on_save_refused(&mut self, index: usize, code: Code, now: Now, output: &mut impl Output) {
+        let Some(session) = self.sessions.get_mut(index) else { return };
+        session.save_alone = false;
+        match code {
+            Code::Fenced => {
+                self.counts.conflicts += 1;
+                session.reload();
+                self.mark_dirty(index);
+            }
+            Code::DiskFull => {
+                if !session.may_be_saved() {
+                    session.abandon_save(EventRefusal::DiskFull, output);
+                }
+                session.on_save_failed(false);
+                self.saves.delay(now.mono_ms.saturating_add(millis(STREAM_SAVE_INTERVAL)), index);
+            }
+            code => {
+                tracing::error!(?code, channel = ?session.channel, "the cluster refuses to store the state of a stream");
+                session.refuse_all(EventRefusal::Failed, output);
+            }
+        }
+    }
+
+    /// Processes streams whose delay is over.
+    pub(super) fn wake_delayed(&mut self, now: Now) {
+        let (due, later) = std::mem::take(&mut self.saves.delayed).into_iter().partition::<Vec<_>, _>(|(due_ms, _)| *due_ms <= now.mono_ms);
+        self.saves.delayed = later;
+        for (_, index) in due {
+            self.mark_dirty(index);
+        }
+    }
+}

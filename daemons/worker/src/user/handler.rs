@@ -1,0 +1,489 @@
+//! Decisions of the user pool: no I/O, no clocks. Resulting actions go to an [`Output`].
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hashbrown::HashMap;
+use smallvec::SmallVec;
+use wk_link::item::{self, Body as _};
+use wk_link::record::Message;
+use wk_link::{Delivery, Kind};
+use wk_proto::cluster::v1 as pb;
+use wk_proto::worker::v1::LogoutCause;
+use wk_types::limits::SEND_DEADLINE;
+use wk_types::visitors::can_write;
+use wk_types::{Bucket, ConnId, Daemon, DeviceFlag, MessageId, MessageSeq, Reason};
+use wk_wire::Flags;
+
+use super::cache::{Presence, RowCache, RowKind, Session, parse_session};
+use super::login::Rules;
+use super::logouts::LogoutLog;
+use super::lookup::QueryContext;
+use super::rate_limit::RateLimiter;
+use super::recovery::Recovery;
+use super::refused_logins::RefusedLogins;
+use super::send;
+use crate::clock::millis;
+use crate::gateways::{Gateways, SessionFilter};
+use crate::lookups::{DedupState, Lookups};
+use crate::origin::{Now, Origin, Sender};
+
+/// Carries out decisions.
+pub trait Output {
+    /// Settles an item whose outcome would survive a crash of this process.
+    fn settle(&mut self, origin: Origin);
+    /// Sends a CONNACK to the gateway of the connection. `origin` is settled when the gateway has received it.
+    fn send_connack(&mut self, connack: &item::Connack<'_>, origin: Origin);
+    /// Notifies the backend that a connection was opened or closed. `origin` is settled only when the backend has this notice, or when it is stored.
+    /// Everything else that `origin` waits for must be finished too.
+    fn report_presence(&mut self, presence_change: PresenceChange<'_>, origin: Option<Origin>, now: Now);
+    /// Tracks a connection that a gateway reports. The connection may be new here. Its end will be reported to the backend, too.
+    fn track_conn(&mut self, session: &Session);
+    /// Forgets a connection that another worker owns now.
+    fn forget_conn(&mut self, conn: ConnId);
+    /// Sends a kick to the gateway of the connection.
+    fn send_kick(&mut self, kick: &item::Kick<'_>);
+    /// Sends a SENDACK to the gateway of the connection. `origin` is settled when the gateway has received it.
+    fn send_sendack(&mut self, conn: ConnId, ack: &item::Sendack, origin: Origin);
+    /// Sends a message to the owner of the channel, with the device if a plugin wants to know it. `origin` is settled when the owner has settled
+    /// the message.
+    fn forward_to_channel(&mut self, bucket: Bucket, send: &item::ChannelSend<'_>, device: Option<item::Device<'_>>, origin: Origin);
+    /// Sends queries to the cluster in one request. The responses come back with `request_id`.
+    fn send_lookup(&mut self, request_id: usize, queries: Vec<pb::Query>);
+}
+
+/// A connection of a user was opened or closed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PresenceChange<'a> {
+    pub conn: ConnId,
+    pub uid: &'a Arc<str>,
+    /// Device class.
+    pub flag: DeviceFlag,
+    /// True if the connection was opened, false if it was closed.
+    pub online: bool,
+    /// Number of the user's connections with this device class, and of all connections, after the change.
+    pub conn_counts: (u32, u32),
+}
+
+/// Counters for metrics.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct Counts {
+    /// CONNECTs answered with success.
+    pub logins: u64,
+    /// CONNECTs refused.
+    pub refused_logins: u64,
+    /// Connections kicked.
+    pub kicks: u64,
+    /// SENDs passed on to channel workers.
+    pub sends: u64,
+    /// Payload bytes of these SENDs.
+    pub send_bytes: u64,
+    /// SENDs refused by this pool.
+    pub refused_sends: u64,
+    /// Refused SENDs that exceeded the rate limit.
+    pub rate_limited: u64,
+    /// Unreadable items: a bug of another daemon.
+    pub malformed: u64,
+}
+
+/// Item to handle, now or later.
+#[derive(Debug)]
+pub(super) struct WorkItem {
+    pub(super) origin: Origin,
+    pub(super) sender: Sender,
+    pub(super) kind: Kind,
+    pub(super) body: Bytes,
+    pub(super) dedup: DedupState,
+    /// The item was sent before, so it may have been handled before a restart.
+    pub(super) replay: bool,
+}
+
+/// Decoded item of one uid.
+pub(super) enum DecodedItem<'a> {
+    Connect(item::Connect<'a>),
+    Send(item::Send<'a>),
+    Closed(item::ConnClosed<'a>),
+}
+
+impl<'a> DecodedItem<'a> {
+    pub(super) fn decode(kind: Kind, body: &'a [u8]) -> Option<Self> {
+        match kind {
+            Kind::Connect => item::Connect::decode(body).map(Self::Connect),
+            Kind::Send => item::Send::decode(body).map(Self::Send),
+            _ => item::ConnClosed::decode(body).map(Self::Closed),
+        }
+        .ok()
+    }
+
+    fn uid(&self) -> &'a str {
+        match self {
+            Self::Connect(c) => c.uid,
+            Self::Send(send) => send.uid,
+            Self::Closed(c) => c.uid,
+        }
+    }
+}
+
+/// Items of one uid that wait for rows, in order.
+#[derive(Debug, Default)]
+pub(super) struct UserQueue {
+    pub(super) items: VecDeque<WorkItem>,
+    pub(super) pending_rows: SmallVec<[RowKind; 2]>,
+}
+
+/// Result of trying one item.
+pub(super) enum Progress {
+    Done,
+    NeedsRow(RowKind),
+    Wait,
+}
+
+/// State of a user worker.
+#[derive(Debug, Default)]
+pub struct UserWorker {
+    pub(super) rules: Rules,
+    pub(super) gateways: Gateways,
+    pub(super) presence: Presence,
+    pub(super) recovery: Recovery,
+    pub(super) rows: RowCache,
+    pub(super) queues: HashMap<Box<str>, UserQueue>,
+    /// Items that wait until sessions are reported: a CONNECT waits for the sessions of all gateways, a SEND for those of its own gateway.
+    pub(super) parked: VecDeque<WorkItem>,
+    pub(super) lookups: Lookups<QueryContext>,
+    plaintext: Vec<u8>,
+    pub(super) rate_limiter: RateLimiter,
+    pub(super) refused_logins: RefusedLogins,
+    pub(super) logouts: LogoutLog,
+    /// Plugins want to see messages, and the devices of their senders.
+    include_device: bool,
+    pub(super) counts: Counts,
+}
+
+impl UserWorker {
+    /// A worker without sessions yet.
+    pub fn new(rules: Rules) -> Self {
+        Self { rate_limiter: RateLimiter::new(rules.messages_per_second), rules, ..Self::default() }
+    }
+
+    pub fn presence(&self) -> &Presence {
+        &self.presence
+    }
+
+    /// True when the sessions of every live gateway are known.
+    pub fn knows_all_sessions(&self) -> bool {
+        self.gateways.is_complete()
+    }
+
+    /// Refused logins, for operators.
+    pub fn refused_logins(&self) -> &RefusedLogins {
+        &self.refused_logins
+    }
+
+    /// Sessions that the server has ended, for operators.
+    pub fn logouts(&self) -> &LogoutLog {
+        &self.logouts
+    }
+
+    /// Number of waiting items, for metrics.
+    pub fn waiting_count(&self) -> usize {
+        self.parked.len() + self.queues.values().map(|queue| queue.items.len()).sum::<usize>()
+    }
+
+    /// Totals since the start.
+    pub fn counts(&self) -> Counts {
+        self.counts
+    }
+
+    /// Number of cached rows, for metrics.
+    pub fn cached_row_count(&self) -> usize {
+        self.rows.len()
+    }
+
+    /// Applies a new node table. `owners_changed`: owners in this pool have changed, so cached rows may belong to another worker.
+    pub fn on_table(&mut self, table: &wk_rpc::Table, owners_changed: bool, now: Now, output: &mut impl Output) {
+        for filter in self.gateways.apply_table(table) {
+            self.end_stale_sessions(filter, now, output);
+        }
+        if owners_changed {
+            self.rows.clear();
+        }
+        self.unpark(now, output);
+    }
+
+    /// Handles the first contact with a new incarnation of a sender.
+    pub fn on_new_sender(&mut self, sender: Sender, now: Now, output: &mut impl Output) {
+        if sender.daemon == Daemon::Gateway {
+            let filter = self.gateways.on_new_incarnation(sender.gateway_incarnation());
+            self.end_stale_sessions(filter, now, output);
+        }
+    }
+
+    /// Ends the connections of a gateway process that has ended.
+    fn end_stale_sessions(&mut self, filter: SessionFilter, now: Now, output: &mut impl Output) {
+        for session in self.presence.remove_stale(filter) {
+            if !session.kicked {
+                self.logouts.record(&session, LogoutCause::Gateway, now.unix_ms);
+            }
+            self.report_presence(&session, false, None, now, output);
+        }
+    }
+
+    /// Reports that a connection was opened or closed. [`Presence`] must be updated before this call.
+    pub(super) fn report_presence(&self, session: &Session, online: bool, origin: Option<Origin>, now: Now, output: &mut impl Output) {
+        let (uid, flag) = (&session.uid, session.flag);
+        let count = |all: bool| {
+            u32::try_from(self.presence.user_sessions(uid).filter(|other| all || other.flag == flag).count()).unwrap_or(u32::MAX)
+        };
+        output.report_presence(
+            PresenceChange { conn: session.conn, uid, flag, online, conn_counts: (count(false), count(true)) },
+            origin,
+            now,
+        );
+    }
+
+    /// Handles one received item.
+    pub fn on_item(&mut self, sender: Sender, delivery: Delivery, now: Now, output: &mut impl Output) {
+        let origin = Origin::new(sender.id, delivery.position);
+        match delivery.kind {
+            Kind::SnapshotBegin => {
+                // The gateway reports all its sessions again right after this.
+                let filter = self.gateways.begin_snapshot(sender.gateway_incarnation());
+                self.presence.remove_stale(filter);
+            }
+            Kind::SessionUp => {
+                match item::Session::decode(&delivery.body).map(|reported| parse_session(&reported, sender.gateway_incarnation())) {
+                    Ok(session) => {
+                        output.track_conn(&session);
+                        self.presence.insert(session);
+                    }
+                    Err(_) => self.counts.malformed += 1,
+                }
+                output.settle(origin);
+            }
+            Kind::SnapshotEnd => {
+                self.gateways.end_snapshot(sender.gateway_incarnation());
+                self.unpark(now, output);
+            }
+            Kind::SendHook => {
+                match item::SendHook::decode(&delivery.body) {
+                    Ok(hook) => self.include_device = hook.enabled,
+                    Err(_) => self.counts.malformed += 1,
+                }
+                output.settle(origin);
+            }
+            Kind::Connect | Kind::Send | Kind::Closed => {
+                self.handle_or_enqueue(
+                    WorkItem {
+                        origin,
+                        sender,
+                        kind: delivery.kind,
+                        body: delivery.body,
+                        dedup: DedupState::NotNeeded,
+                        replay: delivery.replay,
+                    },
+                    now,
+                    output,
+                );
+            }
+            _ => {
+                self.counts.malformed += 1;
+                output.settle(origin);
+            }
+        }
+    }
+
+    /// Handles an item, or queues it if others of its uid are waiting.
+    pub(super) fn handle_or_enqueue(&mut self, mut work_item: WorkItem, now: Now, output: &mut impl Output) {
+        let body = work_item.body.clone();
+        let Some(decoded_item) = DecodedItem::decode(work_item.kind, &body) else {
+            self.counts.malformed += 1;
+            output.settle(work_item.origin);
+            return;
+        };
+        let uid = decoded_item.uid();
+        if let DecodedItem::Closed(closed) = &decoded_item
+            && self.cancel_parked_connect(closed.conn, work_item.origin, output)
+        {
+            return;
+        }
+        // Query once: an item that was parked has its response already.
+        if let DecodedItem::Send(send) = &decoded_item
+            && work_item.replay
+            && work_item.dedup == DedupState::NotNeeded
+            && !Flags::from_byte(send.flags).no_persist()
+        {
+            work_item.dedup = DedupState::Pending;
+            self.query_stored(send, work_item.origin);
+        }
+        if let Some(user_queue) = self.queues.get_mut(uid) {
+            user_queue.items.push_back(work_item);
+            return;
+        }
+        // The usual case: nothing is missing, and nothing is allocated.
+        let pending_rows = match self.try_handle(&work_item, &decoded_item, now, output) {
+            Progress::Done => return,
+            Progress::Wait => SmallVec::new(),
+            Progress::NeedsRow(kind) => {
+                self.query_row(uid, kind);
+                SmallVec::from_slice(&[kind])
+            }
+        };
+        self.queues.insert(uid.into(), UserQueue { items: VecDeque::from([work_item]), pending_rows });
+    }
+
+    /// Handles the queued items of a uid in order, until one has to wait.
+    pub(super) fn run_queue(&mut self, uid: &str, mut user_queue: UserQueue, now: Now, output: &mut impl Output) {
+        while let Some(work) = user_queue.items.pop_front() {
+            // INVARIANT: queued items were readable before.
+            let Some(decoded_item) = DecodedItem::decode(work.kind, &work.body) else { continue };
+            match self.try_handle(&work, &decoded_item, now, output) {
+                Progress::Done => continue,
+                Progress::NeedsRow(kind) => {
+                    if !user_queue.pending_rows.contains(&kind) {
+                        user_queue.pending_rows.push(kind);
+                        self.query_row(uid, kind);
+                    }
+                }
+                Progress::Wait => {}
+            }
+            user_queue.items.push_front(work);
+            break;
+        }
+        if !user_queue.items.is_empty() || !user_queue.pending_rows.is_empty() {
+            self.queues.insert(uid.into(), user_queue);
+        }
+    }
+
+    /// Handles one item. `decoded_item` is the decoded body of `work_item`.
+    pub(super) fn try_handle(
+        &mut self,
+        work_item: &WorkItem,
+        decoded_item: &DecodedItem<'_>,
+        now: Now,
+        output: &mut impl Output,
+    ) -> Progress {
+        match decoded_item {
+            DecodedItem::Connect(c) => self.handle_connect(work_item, c, now, output),
+            DecodedItem::Send(send) => self.handle_send(work_item, send, now, output),
+            DecodedItem::Closed(c) => {
+                let removed = self.presence.remove(c.conn);
+                let from_recovery = || {
+                    self.recovery
+                        .should_report_close(c.conn, work_item.replay)
+                        .then(|| Session::from_closed(c, work_item.sender.gateway_incarnation()))
+                };
+                if let Some(session) = removed.or_else(from_recovery) {
+                    self.report_presence(&session, false, Some(work_item.origin), now, output);
+                }
+                output.settle(work_item.origin);
+                Progress::Done
+            }
+        }
+    }
+
+    /// Drops cached rows of a uid after a change.
+    pub fn invalidate(&mut self, uid: &str, flags: &[DeviceFlag]) {
+        self.rows.invalidate(uid, flags.iter().copied());
+    }
+
+    /// Drops all cached rows, because rows of any user may have changed.
+    pub fn invalidate_all(&mut self) {
+        self.rows.clear();
+    }
+
+    fn handle_send(&mut self, work_item: &WorkItem, send: &item::Send<'_>, now: Now, output: &mut impl Output) -> Progress {
+        match work_item.dedup {
+            DedupState::Pending => return Progress::Wait,
+            DedupState::Stored(id, seq) => {
+                respond_sendack(send, Reason::SUCCESS, (id, seq), work_item.origin, output);
+                return Progress::Done;
+            }
+            DedupState::NotNeeded | DedupState::NotStored => {}
+        }
+        let Some(session) = self.presence.get(send.conn) else {
+            if self.gateways.has_snapshot(work_item.sender.place) {
+                return self.refuse_send(work_item, send, Reason::SYSTEM_ERROR, output);
+            }
+            self.park(work_item, output);
+            return Progress::Done;
+        };
+        let deadline_ms = send.accepted_ms.saturating_add(millis(SEND_DEADLINE));
+        if now.mono_ms >= deadline_ms {
+            return self.refuse_send(work_item, send, Reason::SYSTEM_ERROR, output);
+        }
+        let Some(restrictions) = self.rows.restrictions(send.uid, now.unix_ms) else { return Progress::NeedsRow(RowKind::Restrictions) };
+        // Replayed messages were counted when they first came.
+        if self.rate_limiter.is_enabled() && !work_item.replay && !self.rate_limiter.try_acquire(send.uid, send.accepted_ms) {
+            self.counts.rate_limited += 1;
+            return self.refuse_send(work_item, send, Reason::RATE_LIMIT, output);
+        }
+        if !session.has_valid_token && self.rules.visitors.is_visitor(send.uid) && !can_write(send.uid, send.channel_type, send.channel_id)
+        {
+            return self.refuse_send(work_item, send, Reason::NOT_ALLOW_SEND, output);
+        }
+        let checked = send::check_and_decrypt(send, session.keys.as_ref(), restrictions, &mut self.plaintext);
+        if let Err(reason) = checked {
+            return self.refuse_send(work_item, send, reason, output);
+        }
+        let (channel_id, sender_channel_id) = send::channel_ids(send);
+        let bucket = Bucket::for_key(wk_types::channel::base_id(&channel_id));
+        self.counts.sends += 1;
+        self.counts.send_bytes += u64::try_from(self.plaintext.len()).unwrap_or(0);
+        let message = Message {
+            message_id: send.message_id,
+            flags: send.flags,
+            setting: send.setting,
+            expire: send.expire,
+            // JSON clients send no `client_seq`. Use 1 for them, because 0 marks messages of the HTTP API.
+            client_seq: send.client_seq.max(1),
+            from_uid: send.uid,
+            client_msg_no: send.client_msg_no,
+            topic: send.topic,
+            stream_no: send.stream_no,
+            payload: &self.plaintext,
+        };
+        let forward = item::ChannelSend {
+            conn: send.conn,
+            accepted_ms: send.accepted_ms,
+            system_device: false,
+            channel_type: send.channel_type,
+            channel_id: &channel_id,
+            sender_channel_id,
+            receivers: item::Receivers::NONE,
+            message,
+        };
+        let device = || item::Device { flag: session.flag, level: session.level, id: &session.device_id };
+        output.forward_to_channel(bucket, &forward, self.include_device.then(device), work_item.origin);
+        Progress::Done
+    }
+
+    pub(super) fn refuse_send(
+        &mut self,
+        work_item: &WorkItem,
+        send: &item::Send<'_>,
+        reason: Reason,
+        output: &mut impl Output,
+    ) -> Progress {
+        self.counts.refused_sends += 1;
+        respond_sendack(send, reason, (send.message_id, 0), work_item.origin, output);
+        Progress::Done
+    }
+
+    /// Refuses a SEND that crashed two channel workers.
+    pub fn refuse_poisoned(&mut self, body: &[u8], origin: Option<Origin>, output: &mut impl Output) {
+        let (Ok(send), Some(origin)) = (item::ChannelSend::decode(body), origin) else { return };
+        self.counts.refused_sends += 1;
+        let message_id = send.message.message_id;
+        let ack = item::Sendack { message_id, stored_id: message_id, message_seq: 0, reason: Reason::SYSTEM_ERROR };
+        output.send_sendack(send.conn, &ack, origin);
+    }
+}
+
+fn respond_sendack(send: &item::Send<'_>, reason: Reason, stored: (MessageId, MessageSeq), origin: Origin, output: &mut impl Output) {
+    let ack = item::Sendack { message_id: send.message_id, stored_id: stored.0, message_seq: stored.1, reason };
+    output.send_sendack(send.conn, &ack, origin);
+}
+
+#[cfg(test)]
+mod tests;

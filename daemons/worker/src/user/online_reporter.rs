@@ -1,0 +1,103 @@
+//! Tells the backend which users go online or offline, in order. A new connection is reported only after the [`OnlineFile`] has written it to disk.
+//! A connection is removed from that file when the report of its end has reached the backend or is stored.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use slab::Slab;
+use wk_link::Kind;
+use wk_link::item::{self, Encoder};
+use wk_types::ConnId;
+
+use super::handler::PresenceChange;
+use super::online_file::{OnlineEntry, OnlineFile};
+use crate::notices::NoticeSender;
+use crate::origin::{Now, Origin};
+
+/// Top bit of a token, set for reports of closed connections. All other tokens encode an [`Origin`].
+const CLOSED_TOKEN_BIT: u64 = 1 << 63;
+
+/// Report that has not been sent yet.
+#[derive(Debug)]
+struct QueuedReport {
+    entry: OnlineEntry,
+    online: bool,
+    conn_counts: (u32, u32),
+    /// The report is sent when [`OnlineFile::written_seq`] has reached this number.
+    required_seq: u64,
+    token: u64,
+}
+
+/// Reports to the backend.
+#[derive(Debug)]
+pub struct OnlineReporter {
+    notices: NoticeSender,
+    /// Connections that were reported to the backend.
+    pub file: OnlineFile,
+    queue: VecDeque<QueuedReport>,
+    /// Reports of closed connections that are in flight, each with the item that waits for it.
+    closes_in_flight: Slab<(ConnId, Option<Origin>)>,
+}
+
+impl OnlineReporter {
+    pub fn new(notices: NoticeSender, file: OnlineFile) -> Self {
+        Self { notices, file, queue: VecDeque::new(), closes_in_flight: Slab::new() }
+    }
+
+    /// Queues the report of a connection that was opened or closed. When the backend has the report, [`OnlineReporter::on_settled`] returns the item `origin`.
+    pub fn enqueue(&mut self, presence_change: PresenceChange<'_>, origin: Option<Origin>) {
+        let PresenceChange { conn, uid, flag, online, conn_counts } = presence_change;
+        let (required_seq, token) = if online {
+            (self.file.insert(conn, flag, uid), origin.map_or(0, Origin::token))
+        } else {
+            (0, CLOSED_TOKEN_BIT | u64::try_from(self.closes_in_flight.insert((conn, origin))).unwrap_or(0))
+        };
+        self.queue.push_back(QueuedReport {
+            entry: OnlineEntry { conn, flag, uid: Arc::clone(uid) },
+            online,
+            conn_counts,
+            required_seq,
+            token,
+        });
+    }
+
+    /// Sends the reports whose connections are on disk.
+    pub fn flush(&mut self, encoder: &mut Encoder, now: Now) {
+        while self.queue.front().is_some_and(|report| report.required_seq <= self.file.written_seq())
+            && let Some(QueuedReport { entry, online, conn_counts: (device_conn_count, total_conn_count), token, .. }) =
+                self.queue.pop_front()
+        {
+            let last_spooled_ms = self.notices.take_last_spooled_ms();
+            let notice = item::OnlineNotice {
+                conn: entry.conn,
+                online,
+                device_flag: entry.flag,
+                device_conn_count,
+                total_conn_count,
+                last_spooled_ms,
+                uid: &entry.uid,
+            };
+            self.notices.send(Kind::Online, encoder.encode(&notice), token, now.mono_ms);
+        }
+    }
+
+    /// Handles the token of a report that the backend has, or that is stored. Returns the item that waited for it.
+    pub fn on_settled(&mut self, token: u64) -> Option<Origin> {
+        if token & CLOSED_TOKEN_BIT == 0 {
+            return Origin::from_token(token);
+        }
+        let (conn, origin) = self.closes_in_flight.try_remove(usize::try_from(token & !CLOSED_TOKEN_BIT).ok()?)?;
+        self.file.remove(conn);
+        origin
+    }
+
+    /// Stores reports that the api has not settled in time.
+    pub fn tick(&mut self, now: Now) {
+        self.notices.tick(now.mono_ms);
+    }
+
+    /// Number of reports that have not reached the backend and are not stored, plus one if a write is in progress.
+    pub fn pending(&self) -> usize {
+        self.queue.len() + self.notices.pending() + usize::from(self.file.is_writing())
+    }
+}

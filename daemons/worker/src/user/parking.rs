@@ -1,0 +1,76 @@
+//! Items that wait until sessions are reported: a CONNECT waits for the sessions of all gateways, a SEND for those of its own gateway.
+
+use wk_link::Kind;
+use wk_link::item::{self, Body as _};
+use wk_types::{ConnId, Reason};
+
+use super::handler::{DecodedItem, Output, UserWorker, WorkItem};
+use crate::limits::PARKED_MAX;
+use crate::origin::{Now, Origin};
+
+impl UserWorker {
+    /// Drops the sessions of users that other workers own.
+    pub fn retain_owned(&mut self, is_owned: impl Fn(&str) -> bool, output: &mut impl Output) {
+        for session in self.presence.remove_unowned(is_owned) {
+            output.forget_conn(session.conn);
+        }
+    }
+
+    /// Keeps an item until sessions are known. Above [`PARKED_MAX`], the item is refused.
+    pub(super) fn park(&mut self, work_item: &WorkItem, output: &mut impl Output) {
+        if self.parked.len() < PARKED_MAX {
+            let WorkItem { origin, sender, kind, ref body, dedup, replay } = *work_item;
+            self.parked.push_back(WorkItem { origin, sender, kind, body: body.clone(), dedup, replay });
+            return;
+        }
+        match DecodedItem::decode(work_item.kind, &work_item.body) {
+            Some(DecodedItem::Connect(connect)) => {
+                self.refuse_connect(
+                    work_item.origin,
+                    &connect,
+                    Reason::SYSTEM_ERROR,
+                    Now { mono_ms: 0, unix_ms: connect.client_timestamp_ms },
+                    output,
+                );
+            }
+            Some(DecodedItem::Send(send)) => {
+                self.refuse_send(work_item, &send, Reason::SYSTEM_ERROR, output);
+            }
+            _ => output.settle(work_item.origin),
+        }
+    }
+
+    /// Settles a parked CONNECT and the end of its connection. Returns false if no CONNECT of this connection is parked.
+    pub(super) fn cancel_parked_connect(&mut self, conn: ConnId, closed: Origin, output: &mut impl Output) -> bool {
+        let is_its_connect =
+            |work: &WorkItem| work.kind == Kind::Connect && item::Connect::decode(&work.body).is_ok_and(|connect| connect.conn == conn);
+        let Some(index) = self.parked.iter().position(is_its_connect) else { return false };
+        if let Some(work_item) = self.parked.remove(index) {
+            output.settle(work_item.origin);
+        }
+        output.settle(closed);
+        true
+    }
+
+    /// Handles parked items whose sessions are known now.
+    pub(super) fn unpark(&mut self, now: Now, output: &mut impl Output) {
+        self.finish_recovery(now, output);
+        if self.parked.is_empty() {
+            return;
+        }
+        let all_known = self.gateways.is_complete();
+        let parked = std::mem::take(&mut self.parked);
+        for work in parked {
+            let ready = match work.kind {
+                Kind::Send => self.gateways.has_snapshot(work.sender.place),
+                _ => all_known,
+            };
+            if ready {
+                // Its queries were answered before it was parked.
+                self.handle_or_enqueue(work, now, output);
+            } else {
+                self.parked.push_back(work);
+            }
+        }
+    }
+}

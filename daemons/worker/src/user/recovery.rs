@@ -1,0 +1,62 @@
+//! Connections that this worker reported to the backend before a restart. If no gateway has such a connection any more, it ended while the worker was
+//! not running. Its end is reported to the backend before a new connection is accepted. So a user who has reconnected is not reported offline after
+//! the new login.
+
+use hashbrown::HashSet;
+use wk_link::item::ConnClosed;
+use wk_types::ConnId;
+
+use super::cache::Session;
+use super::handler::{Output, UserWorker};
+use super::online_file::OnlineEntry;
+use crate::gateways::GatewayIncarnation;
+use crate::origin::Now;
+
+/// State of these connections.
+#[derive(Debug, Default)]
+pub struct Recovery {
+    /// Connections that may still be open.
+    unconfirmed: Vec<OnlineEntry>,
+    /// Connections whose end was reported. Their gateway may report it once more.
+    reported_closed: HashSet<ConnId>,
+}
+
+impl Recovery {
+    /// Handles the end of a connection that is not known. Returns true if it has to be reported to the backend. `replay`: before a restart, this
+    /// worker may have forgotten the connection without reporting its end.
+    pub(super) fn should_report_close(&mut self, conn: ConnId, replay: bool) -> bool {
+        if let Some(index) = self.unconfirmed.iter().position(|entry| entry.conn == conn) {
+            self.unconfirmed.swap_remove(index);
+            return true;
+        }
+        replay && !self.reported_closed.remove(&conn)
+    }
+}
+
+impl UserWorker {
+    /// Sets the connections that were reported to the backend before the restart.
+    pub fn restore_reported(&mut self, reported: Vec<OnlineEntry>) {
+        self.recovery.unconfirmed = reported;
+    }
+
+    /// Drops connections of users that other workers own.
+    pub fn retain_owned_restored(&mut self, is_owned: impl Fn(&str) -> bool, output: &mut impl Output) {
+        for unowned in self.recovery.unconfirmed.extract_if(.., |entry| !is_owned(&entry.uid)) {
+            output.forget_conn(unowned.conn);
+        }
+    }
+
+    /// Reports the connections that have ended, once the sessions of every live gateway are known.
+    pub(super) fn finish_recovery(&mut self, now: Now, output: &mut impl Output) {
+        if self.recovery.unconfirmed.is_empty() || !self.gateways.is_complete() {
+            return;
+        }
+        for entry in std::mem::take(&mut self.recovery.unconfirmed) {
+            if self.presence.get(entry.conn).is_none() {
+                let conn_closed = ConnClosed { conn: entry.conn, uid: &entry.uid, device_flag: entry.flag };
+                self.report_presence(&Session::from_closed(&conn_closed, GatewayIncarnation::default()), false, None, now, output);
+                self.recovery.reported_closed.insert(entry.conn);
+            }
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! Runs a benchmark in which all clients increment one shared counter.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use tokio::task::{JoinSet, LocalSet};
+
+use crate::Options;
+use crate::client::Client;
+use crate::cpu::available_cpu_share;
+use crate::report::{Counts, Measurement, Report};
+
+/// State that the clients of a run share.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct SharedCounter {
+    count: Rc<Cell<u64>>,
+    stop: Rc<Cell<bool>>,
+}
+
+impl SharedCounter {
+    /// Adds one to the counter.
+    pub(crate) fn increment(&self) {
+        self.count.set(self.count.get() + 1);
+    }
+
+    /// Whether the run is over.
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.stop.get()
+    }
+}
+
+/// Connects all clients and lets `spawn_tasks` start their tasks. The measurement begins after a warm-up, which takes a quarter of the measured time.
+pub(crate) async fn run(
+    options: &Options,
+    bench: &'static str,
+    in_flight: usize,
+    spawn_tasks: impl FnOnce(Vec<Client>, &SharedCounter, &mut JoinSet<anyhow::Result<()>>),
+) -> anyhow::Result<Report> {
+    let (cpu_share, counter) = (available_cpu_share(), SharedCounter::default());
+    let mut clients = Vec::with_capacity(options.connections);
+    for index in 0..options.connections {
+        clients.push(Client::connect(options, index, false).await?);
+    }
+    let local = LocalSet::new();
+    let measure = local.run_until(async {
+        let mut tasks = JoinSet::new();
+        spawn_tasks(clients, &counter, &mut tasks);
+        tokio::time::sleep(options.duration() / 4).await;
+        counter.count.set(0);
+        let measure = async {
+            tokio::time::sleep(options.duration()).await;
+            counter.count.get()
+        };
+        let measure = Measurement::run(options, cpu_share, measure).await;
+        counter.stop.set(true);
+        measure
+    });
+    let (measurement, messages) = measure.await;
+    Ok(Report::new(bench, options.connections, in_flight, Counts { messages, ..Counts::default() }, &measurement))
+}

@@ -1,0 +1,67 @@
+//! Creates Debian file trees with debootstrap, once per machine.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+use std::process::Command;
+
+use crate::deb;
+use crate::steps::{run_quiet, spinner};
+
+/// Oldest release of Debian that is supported.
+const SUITE: &str = "bookworm";
+
+/// Description of a file tree.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RootfsSpec {
+    /// Name of its folder in the cache.
+    pub(crate) folder: &'static str,
+    /// Packages in addition to a minimal system, separated by commas.
+    pub(crate) packages: &'static str,
+    /// A file that exists only if the tree was made with the present list of packages.
+    pub(crate) marker_file: &'static str,
+}
+
+/// A minimal system without additional packages.
+pub(crate) const MINIMAL: RootfsSpec = RootfsSpec { folder: "debian12-slim", packages: "", marker_file: "usr/bin/apt" };
+
+/// Path of the tree. If it is missing, it is created from the mirror that apt uses.
+pub(crate) fn ensure_rootfs(RootfsSpec { folder, packages, marker_file }: RootfsSpec) -> anyhow::Result<PathBuf> {
+    let _lock = deb::lock_cache(folder)?;
+    let cache = deb::cache_dir()?;
+    let rootfs = cache.join(folder);
+    if rootfs.join(marker_file).exists() {
+        return Ok(rootfs);
+    }
+    let staging = cache.join(format!("{folder}.new"));
+    let progress = spinner("debootstrap, once per machine");
+    let bootstrap = || {
+        for old in [&rootfs, &staging] {
+            if old.exists() {
+                fs::remove_dir_all(old)?;
+            }
+        }
+        let mut command = Command::new("debootstrap");
+        command.arg("--variant=minbase");
+        if !packages.is_empty() {
+            command.arg(format!("--include={packages}"));
+        }
+        run_quiet(command.arg(SUITE).arg(&staging).arg(mirror()))
+    };
+    // Retry, because debootstrap gives up at the first interrupted download.
+    let result = bootstrap().or_else(|_| bootstrap()).or_else(|_| bootstrap());
+    progress.finish_and_clear();
+    result?;
+    fs::set_permissions(&staging, fs::Permissions::from_mode(0o755))?;
+    fs::rename(&staging, &rootfs)?;
+    Ok(rootfs)
+}
+
+/// First Debian mirror in the configuration of apt.
+fn mirror() -> String {
+    let lists = fs::read_dir("/etc/apt/sources.list.d").into_iter().flatten().flatten().map(|entry| entry.path());
+    let text: String =
+        std::iter::once(PathBuf::from("/etc/apt/sources.list")).chain(lists).filter_map(|path| fs::read_to_string(path).ok()).collect();
+    let found = text.split_whitespace().find(|word| word.starts_with("http") && word.trim_end_matches('/').ends_with("/debian"));
+    found.unwrap_or("http://deb.debian.org/debian").to_owned()
+}

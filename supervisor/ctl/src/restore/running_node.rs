@@ -1,0 +1,98 @@
+//! Finds out whether a running node uses the data folder of a restore. The locks in that folder are not enough: when it is moved or
+//! removed, they go with it, and the node writes its next files into the restored folder.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::fs::{self, File, TryLockError};
+use std::os::unix::fs::FileTypeExt;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use wk_config::Config;
+use wk_types::Exit;
+
+use super::target_paths::TargetPaths;
+use crate::failure::Failure;
+use crate::installation::{self, RUNTIME_BASE, SAVED_CONFIG_FILE};
+use crate::unit_sets::{UnitSet, UnitSetStates};
+
+/// Longest wait for a node that is stopping.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Files in the data folder that a running supervisor or cluster daemon has locked.
+const LOCK_FILES: [&str; 2] = ["supervisor/lock", "cluster/lock"];
+
+/// Fails if the node runs.
+pub(super) fn ensure_stopped(paths: &TargetPaths) -> Result<(), Failure> {
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    while let Some(command) = stop_advice(paths) {
+        if Instant::now() >= deadline {
+            return Err(Failure::new(Exit::Temporary, format!("the node of {} runs: stop it first ({command})", paths.data.display())));
+        }
+        std::thread::park_timeout(POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+/// Advice on how to stop the node. `None`: it does not run.
+fn stop_advice(paths: &TargetPaths) -> Option<String> {
+    let uses_target_data = |config: Config| resolve_symlinks(&config.data_path()) == resolve_symlinks(&paths.data);
+    let installed_set = UnitSetStates::query().running();
+    if let Some(unit_set) = installed_set.filter(|_| installation::load_config().is_ok_and(uses_target_data)) {
+        let command = match unit_set {
+            UnitSet::Service => "`systemctl stop wukongim`",
+            UnitSet::Target => "`wkctl stop`, or `systemctl stop wukongim.target`",
+        };
+        return Some(command.to_owned());
+    }
+    // Several nodes can have the same default runtime folder, so compare the data folder wherever it is known: that of the installed node
+    // was compared above, and a supervisor records its own.
+    let is_installed = |dir: &Path| installed_set.is_some() && dir.starts_with(RUNTIME_BASE);
+    let has_target_id = |dir: &Path| paths.node_runtime_dirs.iter().any(|node_dir| node_dir == dir) && !is_installed(dir);
+    let is_target_node = |dir: &Path| saved_config(dir).map_or_else(|| has_target_id(dir), uses_target_data);
+    if let Some(dir) = runtime_folders(paths).into_iter().find(|dir| is_target_node(dir) && has_listener(dir)) {
+        return Some(match UnixStream::connect(dir.join("control.sock")) {
+            Ok(_) => format!("`wkctl --runtime {} stop --supervisor`", dir.display()),
+            Err(_) => format!("its daemons run without a supervisor in {}; `wksupervisor reap` ends those of a killed one", dir.display()),
+        });
+    }
+    let is_held = |lock: &str| File::open(paths.data.join(lock)).is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)));
+    LOCK_FILES.into_iter().any(is_held).then(|| "`wkctl stop --supervisor`, or `systemctl stop wukongim`".to_owned())
+}
+
+/// Possible runtime folders: those that follow from the configuration, and those of running processes, which may have got theirs from
+/// `--runtime` or from other variables.
+fn runtime_folders(paths: &TargetPaths) -> BTreeSet<PathBuf> {
+    let mut folders: BTreeSet<PathBuf> = paths.runtime_bases.iter().flat_map(|base| dir_entries(base).chain([base.clone()])).collect();
+    for process in procfs::process::all_processes().into_iter().flatten().flatten() {
+        if process.stat().is_ok_and(|stat| stat.comm == "wksupervisor") {
+            folders.extend(crate::discovery::runtime_dir_of_pid(process.pid().unsigned_abs()));
+        }
+        folders.extend(process.environ().ok().and_then(|mut variables| variables.remove(OsStr::new("WK_RUNTIME"))).map(PathBuf::from));
+    }
+    folders
+}
+
+/// Configuration that the supervisor of this runtime folder uses, or used until it was killed.
+fn saved_config(dir: &Path) -> Option<Config> {
+    let file = Some(dir.join(SAVED_CONFIG_FILE)).filter(|file| file.is_file())?;
+    let saved: serde_json::Value = serde_json::from_slice(&fs::read(file).ok()?).ok()?;
+    Config::from_json_lenient(saved.get("json")?.as_str()?).ok().map(|(config, _)| config)
+}
+
+/// Whether a supervisor or a daemon listens in this runtime folder. `h` has the health sockets of the daemons.
+fn has_listener(dir: &Path) -> bool {
+    let is_socket = |path: &PathBuf| path.metadata().is_ok_and(|file| file.file_type().is_socket());
+    dir_entries(dir).chain(dir_entries(&dir.join("h"))).filter(is_socket).any(|socket| UnixStream::connect(socket).is_ok())
+}
+
+fn dir_entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
+}
+
+/// The path without symbolic links, even if its last parts no longer exist.
+fn resolve_symlinks(path: &Path) -> PathBuf {
+    let existing = path.ancestors().find_map(|ancestor| Some(fs::canonicalize(ancestor).ok()?.join(path.strip_prefix(ancestor).ok()?)));
+    existing.unwrap_or_else(|| path.to_owned())
+}

@@ -1,0 +1,188 @@
+//! Determines the target folders of a restore, and checks that they are empty.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use wk_backup::RESTORE_TEMP_DIR;
+use wk_config::{Config, Env, Inputs, runtime_bases};
+use wk_types::Exit;
+
+use crate::backup::partial_file::io_failure;
+use crate::failure::Failure;
+use crate::installation::{self, CONFIG_PATH};
+use crate::unit_sets::UnitSetStates;
+
+/// File in `rootDir` for the settings of the backup, if the node has its own configuration.
+const RESTORED_SETTINGS_FILE: &str = "wukongim.restored.yaml";
+/// Configuration file of a container, in the home folder.
+const CONTAINER_CONFIG_FILE: &str = "wukongim/wk.yaml";
+/// Folder that every new file system contains.
+const LOST_AND_FOUND: &str = "lost+found";
+/// Subfolders that may exist without `cluster`, because a restore moves them into place first, or a failed start left them. Without
+/// `cluster`, they do not count as the data of a node.
+const LEFTOVER_SUBDIRS: [&str; 3] = ["api", "plugin-host", "supervisor"];
+
+/// Folders of the node that receives the data.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct TargetPaths {
+    pub(super) data: PathBuf,
+    /// Folder of the raft log, if it is not in the data folder.
+    pub(super) raft: Option<PathBuf>,
+    pub(super) plugins: PathBuf,
+    pub(super) plugin_data: PathBuf,
+    pub(super) root: PathBuf,
+    /// Folders in or below which the node may have its sockets.
+    pub(super) runtime_bases: Vec<PathBuf>,
+    /// Possible runtime folders of a node with this id.
+    pub(super) node_runtime_dirs: Vec<PathBuf>,
+    /// File for the settings of the backup.
+    pub(super) settings_file: PathBuf,
+    /// Command that starts this node.
+    pub(super) start_command: String,
+    /// Whether the node has no configuration of its own, so that it starts with the settings of the backup.
+    pub(super) has_no_config: bool,
+    /// Security settings that the node already has, from its configuration or from variables.
+    pub(super) protections: Vec<String>,
+}
+
+impl TargetPaths {
+    /// Reads the folders from the configuration in `config_file`. Without `config_file`, uses the defaults if `data` is given, and otherwise the
+    /// configuration of the installed package.
+    pub(super) fn resolve(config_file: Option<&Path>, data: Option<&Path>, env: &Env) -> Result<Self, Failure> {
+        let config_failure = |err: wk_config::ConfigError| Failure::new(Exit::BadConfig, err.to_string());
+        let is_container = env.get("WK_CONTAINER").is_some_and(|value| !value.is_empty()) && config_file.is_none() && data.is_none();
+        if is_container {
+            return Self::for_container(env);
+        }
+        // If this user cannot check whether the file exists, assume that it does.
+        let is_installed = config_file.map_or_else(
+            || data.is_none() && Path::new(CONFIG_PATH).try_exists().unwrap_or(true),
+            |config_file| config_file == Path::new(CONFIG_PATH),
+        );
+        if is_installed {
+            let start_command = format!("systemctl start {}", UnitSetStates::query().in_use().name());
+            return Ok(Self::from_config(&installation::load_config().map_err(config_failure)?, env, start_command));
+        }
+        let absolute = |path: &Path| std::path::absolute(path).map(|path| path.display().to_string());
+        let mut flags = Vec::new();
+        let mut start_command = "wksupervisor run".to_owned();
+        if let Some(data) = data {
+            let data = absolute(data)?;
+            start_command += &format!(" --data {data}");
+            flags = vec![("rootDir", data.clone(), "--data"), ("dataDir", data, "--data")];
+        }
+        if let Some(config_file) = config_file {
+            start_command += &format!(" --config {}", absolute(config_file)?);
+        }
+        let inputs = Inputs { env: env.clone(), flags: &flags, ..Inputs::default() };
+        let paths =
+            Self::from_config(&wk_config::load_file(config_file, false, &inputs).map_err(config_failure)?.config, env, start_command);
+        Ok(Self { has_no_config: config_file.is_none(), ..paths })
+    }
+
+    /// Folders of a node in a container, which reads one fixed configuration file, if it exists.
+    fn for_container(env: &Env) -> Result<Self, Failure> {
+        let file = Path::new(env.get("HOME").unwrap_or("/root")).join(CONTAINER_CONFIG_FILE);
+        let loaded = wk_config::load_file(Some(&file), true, &Inputs { env: env.clone(), ..Inputs::default() });
+        let config = loaded.map_err(|err| Failure::new(Exit::BadConfig, err.to_string()))?.config;
+        let paths = Self::from_config(&config, env, "docker compose up -d, or as you start this container".to_owned());
+        Ok(if file.exists() { paths } else { Self { settings_file: file, has_no_config: true, ..paths } })
+    }
+
+    fn from_config(config: &Config, env: &Env, start_command: String) -> Self {
+        // Resolve symbolic links, so that a link to another disk is not replaced.
+        let canonical = |path: PathBuf| fs::canonicalize(&path).unwrap_or(path);
+        let (data, raft) = (config.data_path(), config.raft_path());
+        let bases = runtime_bases(config, env, rustix::process::geteuid().as_raw());
+        Self {
+            raft: (raft != data.join("raft")).then(|| canonical(raft)),
+            data: canonical(data),
+            plugins: config.plugins_path(),
+            plugin_data: config.plugin_data_path(),
+            root: config.root_path(),
+            node_runtime_dirs: bases.iter().map(|base| base.join(config.cluster.node_id.to_string())).collect(),
+            runtime_bases: bases,
+            settings_file: config.root_path().join(RESTORED_SETTINGS_FILE),
+            start_command,
+            has_no_config: false,
+            protections: config.protections(),
+        }
+    }
+
+    /// Command that starts this node. `settings_file`: file with the settings of the backup.
+    pub(super) fn start_command(&self, settings_file: Option<&Path>) -> String {
+        // In a container the node reads this file by default.
+        let config_arg = settings_file.filter(|file| self.has_no_config && !file.ends_with(CONTAINER_CONFIG_FILE));
+        config_arg.map_or_else(|| self.start_command.clone(), |file| format!("{} --config {}", self.start_command, file.display()))
+    }
+
+    /// Configuration keys that name the folders of this node.
+    pub(super) fn config_overrides(&self) -> Vec<(&'static str, &Path)> {
+        let default = self.root.join("plugins");
+        let non_default =
+            [("plugin.dir", &self.plugins, default), ("plugin.sandboxDir", &self.plugin_data, self.plugins.join("plugindata"))];
+        let non_default =
+            non_default.into_iter().filter(|(_, folder, default)| *folder != default).map(|(key, folder, _)| (key, folder.as_path()));
+        let raft_dir = self.raft.as_deref().map(|raft| ("storage.raftDir", raft));
+        [("rootDir", self.root.as_path()), ("dataDir", &self.data)].into_iter().chain(raft_dir).chain(non_default).collect()
+    }
+
+    /// Refuses folders that are not empty. Removes the leftovers of a killed restore.
+    pub(super) fn ensure_empty(&self) -> Result<(), Failure> {
+        let entries = list_names(&self.data)?;
+        let has_only_lock = |name: &String| list_names(&self.data.join(name)).is_ok_and(|names| names.iter().all(|name| name == "lock"));
+        let is_leftover = |name: &String| LEFTOVER_SUBDIRS.contains(&name.as_str()) || name == RESTORE_TEMP_DIR || has_only_lock(name);
+        if entries.iter().any(|name| name == RESTORE_TEMP_DIR) && entries.iter().all(is_leftover) {
+            for name in &entries {
+                fs::remove_dir_all(self.data.join(name)).map_err(|err| io_failure(&self.data, &err))?;
+            }
+        }
+        [Some(&self.data), self.raft.as_ref()].into_iter().flatten().try_for_each(|folder| ensure_dir_empty(folder))
+    }
+}
+
+/// Names in a folder. Empty if the folder does not exist.
+fn list_names(folder: &Path) -> Result<Vec<String>, Failure> {
+    match fs::read_dir(folder) {
+        Err(err) if err.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
+        Err(err) => Err(io_failure(folder, &err)),
+        Ok(entries) => {
+            let names = entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
+            Ok(names.filter(|name| name != LOST_AND_FOUND).collect())
+        }
+    }
+}
+
+/// Whether the folder is empty, except for the leftovers of a killed restore.
+pub(super) fn is_empty_dir(folder: &Path) -> Result<bool, Failure> {
+    Ok(list_names(folder)?.iter().all(|name| name == RESTORE_TEMP_DIR))
+}
+
+/// Returns the first of `path`, `path-2`, `path-3` and so on that does not exist.
+pub(super) fn unused_path(path: &Path) -> PathBuf {
+    let (stem, extension) =
+        (path.file_stem().unwrap_or_default().to_string_lossy(), path.extension().map(|extension| extension.to_string_lossy()));
+    let numbered = |n: u32| {
+        path.with_file_name(extension.as_ref().map_or_else(|| format!("{stem}-{n}"), |extension| format!("{stem}-{n}.{extension}")))
+    };
+    let mut candidates = std::iter::once(path.to_owned()).chain((2..).map(numbered));
+    candidates.find(|path| fs::symlink_metadata(path).is_err()).unwrap_or_default()
+}
+
+fn ensure_dir_empty(folder: &Path) -> Result<(), Failure> {
+    if is_empty_dir(folder)? {
+        return Ok(());
+    }
+    let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
+    let display_path = folder.display();
+    let advice = if folder.parent().is_some_and(|parent| device(parent) != device(folder)) {
+        "it is a disk of its own: move away what is in it, or mount an empty one".to_owned()
+    } else {
+        format!("mv {display_path} {}", unused_path(&folder.with_extension("old")).display())
+    };
+    Err(Failure::new(
+        Exit::Usage,
+        format!("{display_path} is not empty, and a restore replaces nothing. This moves away what is there:\n  {advice}"),
+    ))
+}

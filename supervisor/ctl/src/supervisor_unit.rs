@@ -1,0 +1,64 @@
+//! `wkctl start` and `wkctl stop` for the installed unit of the supervisor, `wukongim.service`.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use wk_config::Env;
+use wk_types::Exit;
+
+use crate::cli::OpOptions;
+use crate::failure::Failure;
+use crate::installation::{self, CONFIG_PATH, RUNTIME_BASE, SUPERVISOR_UNIT};
+use crate::unit_sets::{self, UnitSet, UnitSetStates};
+use crate::{discovery, systemctl};
+
+/// Longest wait for a supervisor that has stopped its daemons and is exiting.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Whether a start with these options is meant for the installed unit, and no supervisor runs.
+pub(crate) fn needs_start(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> bool {
+    let is_installed_node = |id: u16| installation::load_config().is_ok_and(|config| config.cluster.node_id == id);
+    installation::is_installed()
+        && runtime_dir.is_none_or(|dir| dir == Path::new(RUNTIME_BASE))
+        && node.is_none_or(is_installed_node)
+        && discovery::node_dir(runtime_dir, node, env).is_err_and(|failure| failure.code == Exit::Unreachable.code())
+        && UnitSetStates::query().in_use() == UnitSet::Service
+}
+
+/// Starts the unit, and waits until its required daemons are ready. Returns the pid of the supervisor.
+pub(crate) async fn start(op_options: &OpOptions) -> Result<Option<u32>, Failure> {
+    if !op_options.dry_run {
+        // Clear the start limit, which earlier failures may have used up. If this is refused, the start reports the reason.
+        drop(systemctl::capture_output("systemctl", &["reset-failed", SUPERVISOR_UNIT]));
+    }
+    let numeric_property = |property| systemctl::property(SUPERVISOR_UNIT, property).ok()?.parse::<u32>().ok();
+    match systemctl::run(&["start", SUPERVISOR_UNIT], op_options, "journalctl -u wukongim -e").await {
+        Err(failure)
+            if failure.code == Exit::Incomplete.code() && numeric_property("ExecMainStatus") == Some(Exit::BadConfig.code().into()) =>
+        {
+            Err(Failure::new(
+                Exit::BadConfig,
+                format!("the configuration is refused; `wksupervisor check --config {CONFIG_PATH}` says why"),
+            ))
+        }
+        started => started.map(|()| numeric_property("MainPID")),
+    }
+}
+
+/// Waits until the supervisor of the unit has exited, so that the next `wkctl start` starts the unit instead of calling this process.
+pub(crate) async fn wait_for_exit(supervisor_pid: u32) {
+    let deadline = Instant::now() + EXIT_TIMEOUT;
+    while unit_sets::is_in_supervisor_unit(supervisor_pid) && Instant::now() < deadline {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Last line after a stop of all daemons that leaves the supervisor running.
+pub(crate) fn advice_after_stop(supervisor_pid: u32) -> &'static str {
+    if unit_sets::is_in_supervisor_unit(supervisor_pid) {
+        "the supervisor still runs, so `systemctl start` does nothing: start the node with `wkctl start` or `systemctl restart wukongim`"
+    } else {
+        "the supervisor still runs: start the node with `wkctl start`"
+    }
+}

@@ -1,0 +1,89 @@
+//! Reads the configuration. If some keys are invalid, the others are used, so that the other checks can still run.
+
+use std::path::Path;
+
+use wk_config::{ConfigError, Env};
+
+use super::finding::{Finding, error, existing_ancestor, passed, warning};
+use super::run_as::{Permission, RunAs};
+use crate::config::{Config, ConfigSource, LoadError};
+use crate::error_chain::format_chain;
+
+/// Returns the findings, the configuration, and whether a node would run with it. An invalid configuration is read again without the
+/// invalid keys. If the file is missing or is not YAML, no configuration is returned.
+pub(super) fn load_and_check(config_source: &ConfigSource, env: &Env, run_as: &RunAs) -> (Vec<Finding>, Option<(Config, bool)>) {
+    let systemd_dirs = run_as.systemd_dirs();
+    let is_usable = |base: &Path| {
+        systemd_dirs.iter().any(|dir| base.starts_with(dir)) || run_as.account.can_access(existing_ancestor(base), Permission::CreateFiles)
+    };
+    let load = |skipped_keys: &[String]| Config::load_as_user(config_source, env, run_as.account.uid, is_usable, skipped_keys);
+    let first_error = match load(&[]) {
+        Ok(mut config) => {
+            let ignored = std::mem::take(&mut config.ignored_problems);
+            let is_valid = ignored.is_empty();
+            let mut findings = match is_valid {
+                true => vec![passed("configuration", format!("valid (node {}, hash {})", config.node_id, config.hash))],
+                false => error_findings(&ConfigError { problems: ignored }.into()),
+            };
+            findings.extend(warning_findings(&config));
+            return (findings, Some((config, is_valid)));
+        }
+        Err(err) => err,
+    };
+    let (mut findings, mut skipped_keys) = (error_findings(&first_error), invalid_keys(&first_error));
+    let partial_config = loop {
+        match load(&skipped_keys) {
+            Ok(config) => break config,
+            Err(err) => {
+                let new_keys: Vec<String> = invalid_keys(&err).into_iter().filter(|key| !skipped_keys.contains(key)).collect();
+                if new_keys.is_empty() {
+                    findings.push(warning(
+                        "configuration",
+                        "binaries, folders and ports were not looked at",
+                        "correct it first, then check again",
+                    ));
+                    return (findings, None);
+                }
+                // Report only missing groups, because they are checked last. Any other new problem is a result of leaving out keys.
+                if matches!(err, LoadError::UnknownGroup { .. }) {
+                    findings.extend(error_findings(&err));
+                }
+                skipped_keys.extend(new_keys);
+            }
+        }
+    };
+    findings.extend(warning_findings(&partial_config));
+    (findings, Some((without_ports_of(partial_config, &skipped_keys), false)))
+}
+
+fn warning_findings(config: &Config) -> impl Iterator<Item = Finding> {
+    config.warnings.iter().map(|text| warning("configuration", text, "see the key in wukongim.yaml"))
+}
+
+/// Leaves out the ports of refused keys, because their addresses are now only defaults.
+fn without_ports_of(mut config: Config, skipped_keys: &[String]) -> Config {
+    config.public_addrs.retain(|addr| !skipped_keys.iter().any(|key| key.eq_ignore_ascii_case(addr.key)));
+    config
+}
+
+/// Creates one finding for each problem in the file.
+fn error_findings(err: &LoadError) -> Vec<Finding> {
+    match err {
+        LoadError::Config(config_error) => {
+            config_error.problems.iter().map(|p| error("configuration", p.to_string(), "correct it there, then check again")).collect()
+        }
+        LoadError::UnknownGroup { key, .. } => {
+            vec![error("configuration", err.to_string(), format!("create the group with groupadd, or correct {key}"))]
+        }
+        other => vec![error("configuration", format_chain(other), "see the message")],
+    }
+}
+
+/// Keys that caused a problem.
+fn invalid_keys(err: &LoadError) -> Vec<String> {
+    match err {
+        LoadError::Config(config_error) => config_error.problems.iter().map(|p| p.key.clone()).filter(|key| !key.is_empty()).collect(),
+        LoadError::UnknownGroup { key, .. } => vec![(*key).to_owned()],
+        _ => Vec::new(),
+    }
+}

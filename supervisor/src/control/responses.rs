@@ -1,0 +1,206 @@
+//! Turns snapshots into responses.
+
+use std::time::Duration;
+
+use tonic::Response;
+use wk_ctl::event_format::state_name;
+use wk_ctl::names;
+use wk_proto::node::v1 as node;
+use wk_proto::supervisor::v1 as pb;
+
+use super::ControlState;
+use crate::engine::{Explanation, Snapshot};
+use crate::observe::sampler::has_binary_changed;
+use crate::observe::timing::StartTiming;
+use crate::spec::NodeSpec;
+use crate::table::backoff::delay;
+use crate::table::cause::Exit;
+use crate::table::{InstanceView, LastExit, Refusal, State, severity};
+
+/// Number of future restart delays to show.
+const BACKOFF_DELAYS_SHOWN: u32 = 6;
+
+pub(super) fn millis(d: Duration) -> u64 {
+    u64::try_from(d.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Marks a ready daemon as degraded if one of its components does not work, and returns whether it did. Daemons that require it are not
+/// affected. If a working component has a warning, the warning is shown and the daemon stays ready.
+pub(super) fn apply_component_health(instance: &mut pb::InstanceStatus) -> bool {
+    let worst = instance.components.iter().filter(|c| !c.why.is_empty()).min_by_key(|c| c.serving);
+    let Some(component) = worst.filter(|_| instance.state() == node::State::Ready) else { return false };
+    instance.why.clone_from(&component.why);
+    let degraded = !component.serving;
+    if degraded {
+        instance.set_state(node::State::Degraded);
+    }
+    degraded
+}
+
+impl ControlState {
+    /// Builds the status of the node. CPU and memory values are measured now, or taken from a recent measurement.
+    pub(super) fn status(&self, snapshot: &Snapshot, names: &[String]) -> pb::Snapshot {
+        let is_selected = |v: &&InstanceView| names.is_empty() || names.iter().any(|n| names::matches_instance(n, &v.name.to_string()));
+        let age = snapshot.taken_at.elapsed();
+        pb::Snapshot {
+            up_ms: millis(self.started_at.elapsed()),
+            instances: snapshot.instances.iter().filter(is_selected).map(|v| self.instance_status(snapshot, v, age)).collect(),
+            ops: snapshot.node.ops.iter().filter(|o| o.state != "done").cloned().collect(),
+            containment: self.containment.clone(),
+            ..snapshot.node.clone()
+        }
+    }
+
+    pub(super) fn instance_status(&self, snapshot: &Snapshot, view: &InstanceView, age: Duration) -> pb::InstanceStatus {
+        let sample = self.sampler.sample(view.pid, view.incarnation, view.state);
+        let mut pending_restart = Vec::new();
+        if has_binary_changed(view.pid, &self.config.program_path(view.name.daemon)) {
+            pending_restart.push("binary".to_owned());
+        }
+        if snapshot.stale_instances.contains(&view.name) {
+            pending_restart.push("configuration".to_owned());
+        }
+        pb::InstanceStatus {
+            name: view.name.to_string(),
+            state: view.state.into(),
+            pid: view.pid,
+            generation: view.generation,
+            up_ms: if view.pid == 0 { 0 } else { millis(view.uptime + age) },
+            restarts: view.restarts,
+            last_restart_ms_ago: view.last_restart.map_or(0, |d| millis(d + age)),
+            why: view.reason.clone(),
+            cpu_ms: sample.usage.cpu_ms,
+            memory_bytes: sample.usage.memory_bytes,
+            open_fds: sample.usage.open_fds,
+            components: Vec::new(),
+            crash_loop: view.crash_loop,
+            held: view.held,
+            pending_restart,
+            wanted: view.wanted,
+            fds_max: sample.fds_max,
+            memory_max: sample.memory_max,
+            adopted: view.adopted,
+            means: view.capabilities.means.clone(),
+            means_why: view.capabilities.means_why.clone(),
+        }
+    }
+
+    pub(super) fn why_reply(&self, snapshot: &Snapshot, explanation: &Explanation) -> pb::WhyReply {
+        let Some(view) = explanation.chain.first() else { return pb::WhyReply::default() };
+        let link = |v: &InstanceView| pb::WhyLink { name: v.name.to_string(), state: state_name(v.state.into()), why: v.reason.clone() };
+        let next_crash = view.crashes + 1;
+        pb::WhyReply {
+            code: 0,
+            message: String::new(),
+            instance: Some(self.instance_status(snapshot, view, Duration::ZERO)),
+            chain: explanation.chain.iter().map(link).collect(),
+            last_exit: view.last_exit.as_ref().map(|exit| last_exit_to_proto(exit, explanation.last_exit_age.unwrap_or_default())),
+            log_tail: crate::observe::logs::tail(&self.config.log_path(view.name), explanation.log_start),
+            backoff_ms: (next_crash..next_crash + BACKOFF_DELAYS_SHOWN).map(|n| millis(delay(&explanation.backoff, n))).collect(),
+            backoff_jitter: Some(explanation.backoff.jitter.0),
+            backoff_reset_ms: Some(millis(explanation.backoff.reset_after.0)),
+            crashes: view.crashes,
+            next_attempt_ms: view.next_attempt.map(millis),
+        }
+    }
+}
+
+/// Graph of requirements. Each daemon has the state of its worst slot.
+pub(crate) fn graph(node_spec: &NodeSpec, instances: &[InstanceView]) -> pb::GraphReply {
+    let nodes = node_spec.daemons.iter().map(|(daemon, node_spec)| {
+        let slots: Vec<&InstanceView> = instances.iter().filter(|v| v.name.daemon == *daemon).collect();
+        let ready = slots.iter().filter(|v| v.state == State::Ready).count();
+        let worst = slots.iter().map(|v| v.state).max_by_key(|state| severity(*state)).unwrap_or(State::Down);
+        pb::GraphNode {
+            daemon: daemon.name().into(),
+            requires: node_spec.requires.iter().map(|d| d.name().to_owned()).collect(),
+            required: node_spec.required,
+            slots: u32::try_from(slots.len()).unwrap_or(u32::MAX),
+            ready: u32::try_from(ready).unwrap_or(u32::MAX),
+            state: state_name(worst.into()),
+        }
+    });
+    pb::GraphReply { nodes: nodes.collect() }
+}
+
+/// Times of the last start and of the recorded full starts, latest first.
+pub(super) fn start_timings(snapshot: &Snapshot) -> Vec<pb::Timing> {
+    let mut timings: Vec<pb::Timing> = snapshot.start_history.iter().map(StartTiming::to_proto).collect();
+    // Only starts of the whole node are recorded, so add the last start if it was a partial one. There is no last start until this
+    // supervisor has completed one.
+    if let Some(last) = snapshot.node.timing.as_ref().filter(|last| timings.first() != Some(last)) {
+        timings.insert(0, last.clone());
+    }
+    timings
+}
+
+fn last_exit_to_proto(last_exit: &LastExit, ago: Duration) -> pb::LastExit {
+    let (code, signal, core) = match last_exit.exit {
+        Exit::Code(code) => (Some(code), None, false),
+        Exit::Signal { signal, core } => (None, Some(signal), core),
+        Exit::OutOfMemory => (None, Some(9), false),
+        Exit::Unknown => (None, None, false),
+    };
+    let (up_ms, ago_ms) = (millis(last_exit.uptime), millis(ago));
+    pb::LastExit { generation: last_exit.generation, code, signal, core, up_ms, ago_ms, text: last_exit.text() }
+}
+
+pub(crate) fn plan_response(planned: Result<pb::PlanReply, Refusal>) -> pb::PlanReply {
+    planned.unwrap_or_else(|refusal| pb::PlanReply { code: refusal.code(), message: refusal.message, ..Default::default() })
+}
+
+pub(super) fn command_response(result: Result<String, Refusal>) -> Response<pb::CommandReply> {
+    let (code, message) = result.map_or_else(|refusal| (refusal.code(), refusal.message), |message| (0, message));
+    Response::new(pb::CommandReply { code, message })
+}
+
+pub(super) fn reload_response(result: Result<pb::ReloadReply, Refusal>) -> pb::ReloadReply {
+    result.unwrap_or_else(|refusal| pb::ReloadReply { code: refusal.code(), message: refusal.message, ..Default::default() })
+}
+
+pub(super) fn refusal_event(refusal: Refusal) -> pb::OpEvent {
+    let end = pb::OpEnd { code: refusal.code(), message: refusal.message.clone(), ..Default::default() };
+    pb::OpEvent { text: refusal.message, end: Some(pb::op_event::End::Done(end)), ..Default::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn failing_component_degrades_ready_daemon() {
+        let instance = |name: &str, state: node::State, reason: &str| {
+            let component = pb::Component { name: "wk.part".into(), serving: reason.is_empty(), why: reason.into() };
+            pb::InstanceStatus { name: name.into(), state: state.into(), components: vec![component], ..Default::default() }
+        };
+        let warning = pb::Component { name: "wk.part".into(), serving: true, why: "the certificate ends soon".into() };
+        let mut instances = [
+            instance("cluster@0", node::State::Ready, "the disk of /srv is full"),
+            instance("api@0", node::State::Ready, ""),
+            pb::InstanceStatus { components: vec![warning], ..instance("gateway@1", node::State::Ready, "") },
+            instance("gateway@0", node::State::Starting, "not yet"),
+        ];
+        let degraded = instances.each_mut().map(apply_component_health);
+        let actual: Vec<_> = instances.iter().map(|i| (i.state(), i.why.as_str())).collect();
+        let warned = (node::State::Ready, "the certificate ends soon");
+        let expected = [(node::State::Degraded, "the disk of /srv is full"), (node::State::Ready, ""), warned, (node::State::Starting, "")];
+        assert_eq!((actual, degraded), (expected.to_vec(), [true, false, false, false]));
+    }
+
+    #[test]
+    fn partial_start_does_not_hide_recorded_starts() {
+        let start = |ms| StartTiming { total: Duration::from_millis(ms), ..StartTiming::default() };
+        let snapshot = |last: Option<u64>, recorded: &[u64]| Snapshot {
+            node: pb::Snapshot { timing: last.map(|ms| start(ms).to_proto()), ..Default::default() },
+            start_history: Arc::new(recorded.iter().map(|ms| start(*ms)).collect()),
+            ..Snapshot::empty()
+        };
+        let shown = |last, recorded: &[u64]| start_timings(&snapshot(last, recorded)).iter().map(|t| t.total_us / 1000).collect::<Vec<_>>();
+        assert_eq!(shown(Some(9), &[9, 8, 7]), [9, 8, 7], "the last start was of the whole node");
+        assert_eq!(shown(Some(2), &[9, 8, 7]), [2, 9, 8, 7], "it was a partial start");
+        assert_eq!(shown(None, &[9, 8]), [9, 8], "no start has completed yet");
+        assert_eq!(shown(Some(2), &[]), [2]);
+    }
+}

@@ -1,0 +1,72 @@
+//! Checks whether the installed cluster program can read the data of this node. The running cluster daemon is only ended after this check:
+//! an older program would refuse newer data, and the node could store nothing.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tokio::process::Command;
+use tokio::time::timeout;
+use wk_ctl::names;
+use wk_proto::cluster::v1::NodesRequest;
+use wk_proto::cluster::v1::nodes_client::NodesClient;
+use wk_types::{Daemon, Exit, features};
+
+use super::ControlState;
+use crate::observe::sampler::has_binary_changed;
+use crate::resource_limits::CALL_TIMEOUT;
+use crate::table::{OpKind, Refusal, State};
+
+/// Timeout for a program that prints its features.
+const PROGRAM_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl ControlState {
+    /// Refuses an operation that would replace the running cluster daemon by a program that cannot read its data.
+    pub(super) async fn check_data_compat(&self, op_kind: OpKind, patterns: &[String]) -> Result<(), Refusal> {
+        let is_selected = |name: &str| patterns.is_empty() || patterns.iter().any(|n| names::matches_instance(n, name));
+        let snapshot = self.snapshot.borrow().clone();
+        let mut running = snapshot.instances.iter().filter(|i| i.name.daemon == Daemon::Cluster && i.state == State::Ready);
+        let Some(cluster) = running.find(|i| matches!(op_kind, OpKind::Roll | OpKind::Restart) && is_selected(&i.name.to_string())) else {
+            return Ok(());
+        };
+        let program = self.config.program_path(Daemon::Cluster);
+        if !has_binary_changed(cluster.pid, &program) {
+            return Ok(());
+        }
+        // The operation itself will report a program that does not run at all.
+        let Some(supported) = program_feature_level(&program).await else { return Ok(()) };
+        match data_feature_level(self.config.socket_paths(cluster.name, cluster.generation).1).await {
+            Some(used) if supported < used => {
+                let text = format!(
+                    "{} cannot read the data of this node: it knows features up to {supported}, and the data use {used}. Nothing was ended. Install the newer \
+                     programs again; the way back is a backup that is older than the upgrade",
+                    program.display()
+                );
+                Err(Refusal::new(Exit::Usage, text))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Feature level that the data uses. `None`: the daemon is of an earlier release, which does not report it.
+async fn data_feature_level(link_socket: PathBuf) -> Option<u32> {
+    let mut cluster = NodesClient::new(wk_rpc::dial_lazy(link_socket));
+    let reply = timeout(CALL_TIMEOUT, cluster.list(NodesRequest {})).await.ok()?.ok()?;
+    Some(reply.into_inner().features)
+}
+
+/// Highest feature level that a program supports. `None`: the program cannot be run.
+async fn program_feature_level(program: &Path) -> Option<u32> {
+    match query_program(program, "--features").await {
+        Some(text) => text.trim().parse().ok(),
+        // COMPAT: programs that do not know `--features` yet.
+        None if query_program(program, "--version").await?.contains(" 0.1.") => Some(features::RETENTION),
+        None => Some(features::MULTI_NODE),
+    }
+}
+
+async fn query_program(program: &Path, flag: &str) -> Option<String> {
+    let output =
+        timeout(PROGRAM_QUERY_TIMEOUT, Command::new(program).arg(flag).env_clear().kill_on_drop(true).output()).await.ok()?.ok()?;
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+}

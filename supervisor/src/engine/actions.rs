@@ -1,0 +1,151 @@
+//! Carries out the actions that the table returns: starts and signals processes, calls daemons, and reports progress.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use wk_proto::supervisor::v1 as pb;
+use wk_types::{Exit, InstanceName};
+
+use super::Engine;
+use crate::observe::events::EventCause;
+use crate::observe::logs;
+use crate::observe::timing::StartTiming;
+use crate::table::{Action, OpResult, ProcessEvent};
+
+impl Engine {
+    /// Carries out actions, and the further actions that result from them.
+    pub(super) fn run_actions(&mut self, actions: Vec<Action>) {
+        let mut actions = VecDeque::from(actions);
+        while let Some(action) = actions.pop_front() {
+            if self.run_action(action) {
+                actions.extend(self.table.tick(self.now()));
+            }
+        }
+    }
+
+    /// Returns whether the table has a new event because of this action, and has to run again.
+    fn run_action(&mut self, action: Action) -> bool {
+        match action {
+            Action::Spawn(name, generation) => {
+                self.spawn(name, generation);
+                return true;
+            }
+            Action::Activate(name, generation) => self.children.activate(name, generation),
+            Action::Admit(name, generation) => self.children.admit(name, generation),
+            Action::Reexec(name, generation) => return self.reexec_daemon(name, generation),
+            Action::Probe(name, generation) => self.children.probe(name, generation),
+            Action::SampleActivity(name, generation) => {
+                let Some(pid) = self.children.pid(name) else { return false };
+                self.table.apply_event(
+                    self.now(),
+                    name,
+                    generation,
+                    ProcessEvent::ActivitySampled(crate::engine::process::measure_activity(pid)),
+                );
+                return true;
+            }
+            Action::Signal(name, generation, step) => {
+                self.counters.record_signal(step);
+                self.children.signal(name, generation, step);
+            }
+            Action::Quiesce { op, deadline } => self.children.quiesce(op, deadline),
+            Action::OpText { op, instance, text } => self.on_op_text(op, instance, text),
+            Action::OpEnd(op, end) => {
+                // Publish the status first, so that it is up to date when the caller learns that the operation has ended.
+                self.publish();
+                self.on_op_end(op, *end);
+            }
+            Action::LogInstance { instance, is_failure, text } => self.log_instance(instance, is_failure, &text),
+            Action::RecordCrash(_, cause) => self.counters.record_crash(&cause),
+            Action::ReportCrashLoop(name, cause) => self.report_crash_loop(name, &cause),
+            Action::Escalate(name) => {
+                self.escalate(name);
+                return true;
+            }
+            Action::RecordMetric(name, measure) => self.counters.record_measurement(name.daemon, &measure),
+            Action::ReportTransition(event) => self.send_event(*event),
+        }
+        false
+    }
+
+    fn log_instance(&mut self, name: InstanceName, is_failure: bool, text: &str) {
+        if is_failure {
+            tracing::warn!(%name, text, "instance");
+        } else {
+            tracing::info!(%name, text, "instance");
+        }
+        self.console.print_instance(name, is_failure, text);
+    }
+
+    fn on_op_text(&mut self, op: u64, instance: Option<InstanceName>, text: String) {
+        if instance.is_none() {
+            self.console.print_line(&text);
+        }
+        let event = pb::OpEvent { op, instance: instance.map_or_else(String::new, |n| n.to_string()), text, ..Default::default() };
+        self.operations.publish(op, event);
+    }
+
+    /// Last log lines of one failed instance of each daemon. If there are several daemons, each line begins with its instance.
+    fn log_tails(&self, failed: &[InstanceName]) -> Vec<String> {
+        let mut daemons = BTreeSet::new();
+        let shown: Vec<InstanceName> = failed.iter().filter(|name| daemons.insert(name.daemon)).copied().collect();
+        let tail = |name: &InstanceName| {
+            let prefix = if failed.len() > 1 { format!("{name}: ") } else { String::new() };
+            logs::tail(&self.config.log_path(*name), self.children.log_start(*name)).into_iter().map(move |line| format!("{prefix}{line}"))
+        };
+        shown.iter().flat_map(tail).collect()
+    }
+
+    fn on_op_end(&mut self, op: u64, result: OpResult) {
+        let request = self.operations.request(op).cloned();
+        if request.as_ref().is_some_and(crate::table::Request::is_whole_node) {
+            self.children.cancel_quiesce();
+        }
+        if let Some(request) = &request {
+            self.counters.record_op(request.kind, result.exit, self.operations.age(op));
+        }
+        let kind = request.as_ref().map_or("operation", |r| r.kind.name());
+        let text = format!("operation {op}: {kind} ended with {}: {}", result.code(), result.message);
+        self.record_event(None, "operation", request.as_ref().map_or(EventCause::Supervisor, |r| EventCause::for_op(r.kind)), None, text);
+        if let Some(timing) = result.timing.as_ref().filter(|_| request.as_ref().is_some_and(crate::table::Request::is_whole_node)) {
+            self.start_history.add(timing.clone());
+        }
+        let log_tail = self.log_tails(&result.failed);
+        let partial = request.as_ref().is_some_and(|r| !r.is_whole_node());
+        let exit = result.exit;
+        let result = pb::OpEnd { partial, ..op_result_to_proto(result, log_tail) };
+        self.console.print_op_end(&result, &self.addresses());
+        self.operations.publish(
+            op,
+            pb::OpEvent { op, text: result.message.clone(), end: Some(pb::op_event::End::Done(result)), ..Default::default() },
+        );
+        if self.first_start.as_ref().is_some_and(|first_start| first_start.is_current_op(op)) {
+            match exit {
+                Exit::Success => {
+                    self.first_start = None;
+                    self.console.release_waiter(0);
+                }
+                Exit::Cancelled => self.first_start = None,
+                _ => self.retry_or_exit(),
+            }
+        } else if self.shutdown.has_started() && self.table.is_down() {
+            self.shutdown.finish();
+        } else if self.shutdown.has_started() && exit == Exit::Bug {
+            self.shutdown.exit(Exit::Bug);
+        }
+    }
+}
+
+fn op_result_to_proto(result: OpResult, log_tail: Vec<String>) -> pb::OpEnd {
+    let report = result.quiesce_report.unwrap_or_default();
+    pb::OpEnd {
+        code: result.code(),
+        message: result.message,
+        timing: result.timing.as_ref().map(StartTiming::to_proto),
+        stops: result.stops,
+        lost: result.quiesce_report.map(|quiesce_report| quiesce_report.unsettled),
+        retry_entries: report.retry_entries,
+        pending_webhooks: report.pending_webhooks,
+        log_tail,
+        partial: false,
+    }
+}

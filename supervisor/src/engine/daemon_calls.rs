@@ -1,0 +1,107 @@
+//! Calls from the supervisor to a daemon: activation, admission, reexec, metrics.
+
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+use tonic::Code;
+use tonic::transport::Channel;
+use wk_proto::lifecycle::v1::admin_client::AdminClient;
+use wk_proto::lifecycle::v1::lifecycle_client::LifecycleClient;
+use wk_proto::lifecycle::v1::{
+    ActivateReply, ActivateRequest, AdmitRequest, MetricsRequest, ReexecReply, ReexecRequest, RereadRequest, WaitsRequest,
+};
+
+use crate::engine::ProcessEventSender;
+use crate::resource_limits::{CALL_TIMEOUT, HEALTH_RETRY_DELAY, REEXEC_TIMEOUT};
+use crate::table::{ProcessEvent, ReexecOutcome};
+
+/// Tells the daemon that the daemons it requires are Ready, and retries until it answers. Then keeps reporting what its start waits for
+/// outside this machine. The owner drops this task when the process ends.
+pub(crate) async fn activate(channel: Channel, event_tx: ProcessEventSender) {
+    // The first response may take as long as the daemon needs to start. The start timeout limits that.
+    let capabilities = activate_with_retry(channel.clone()).await;
+    event_tx.send(ProcessEvent::Activated(capabilities)).await;
+    let (mut client, mut last_reason) = (LifecycleClient::new(channel), String::new());
+    loop {
+        let reason = match client.waits(WaitsRequest { known: last_reason.clone() }).await {
+            Ok(reply) => reply.into_inner().why,
+            // UNTIL 0.4: a daemon of an earlier release does not know this call.
+            Err(status) if status.code() == Code::Unimplemented => return,
+            // Retry. While the daemon does not answer, its start deadline applies.
+            Err(_) => {
+                sleep(HEALTH_RETRY_DELAY).await;
+                String::new()
+            }
+        };
+        if reason != last_reason {
+            event_tx.send(ProcessEvent::WaitReason(reason.clone())).await;
+            last_reason = reason;
+        }
+    }
+}
+
+/// Re-executes the daemon inside its process, which keeps the clients, and reports the result. The owner drops this task when the
+/// process ends.
+pub(crate) async fn reexec(channel: Channel, request: ReexecRequest, config_fingerprint: u64, event_tx: ProcessEventSender) {
+    let (reexec_id, mut client) = (request.number, LifecycleClient::new(channel.clone()));
+    let outcome = match timeout(REEXEC_TIMEOUT, client.reexec(request)).await {
+        Ok(Ok(reply)) => match reply.into_inner() {
+            ReexecReply { why: reason, restart: true } => ReexecOutcome::NeedsRestart(reason),
+            ReexecReply { why: reason, restart: false } => ReexecOutcome::Failed(reason),
+        },
+        Ok(Err(status)) if status.code() == Code::Unimplemented => ReexecOutcome::NeedsRestart("it does not support an exchange".into()),
+        // The connection ends when the program is replaced, so the result comes with the next activation.
+        Ok(Err(_)) => match timeout(REEXEC_TIMEOUT, activate_with_retry(channel)).await {
+            Ok(reply) => {
+                let (completed_id, text) = (reply.exchange, reply.exchange_text.clone());
+                event_tx.send(ProcessEvent::Activated(reply)).await;
+                if completed_id == reexec_id {
+                    ReexecOutcome::Done { text, config_fingerprint }
+                } else {
+                    ReexecOutcome::Failed(format!("the old program keeps running: {text}"))
+                }
+            }
+            Err(_) => ReexecOutcome::NeedsRestart("it does not answer after the exchange".into()),
+        },
+        Err(_) => ReexecOutcome::NeedsRestart("it does not answer".into()),
+    };
+    event_tx.send(ProcessEvent::ReexecFinished(outcome)).await;
+}
+
+/// Activates the daemon, and retries until it answers.
+async fn activate_with_retry(channel: Channel) -> ActivateReply {
+    let mut client = LifecycleClient::new(channel);
+    loop {
+        match client.activate(ActivateRequest {}).await {
+            Ok(reply) => return reply.into_inner(),
+            Err(status) => tracing::debug!(%status, "not there yet"),
+        }
+        sleep(HEALTH_RETRY_DELAY).await;
+    }
+}
+
+/// Tells the daemon that clients are admitted, and retries until it has answered.
+pub(crate) async fn admit(channel: Channel) {
+    let mut client = LifecycleClient::new(channel);
+    loop {
+        match timeout(CALL_TIMEOUT, client.admit(AdmitRequest {})).await {
+            Ok(Ok(_)) => return,
+            Ok(Err(status)) => tracing::debug!(%status, "admit not taken, repeated"),
+            Err(_) => tracing::debug!("admit not answered, repeated"),
+        }
+        sleep(HEALTH_RETRY_DELAY).await;
+    }
+}
+
+/// Makes the daemon read its certificate again at once. Without this call, the daemon would notice a new certificate a little later.
+pub(crate) async fn reload_certificate(channel: Channel) {
+    if !matches!(timeout(CALL_TIMEOUT, AdminClient::new(channel).reread(RereadRequest {})).await, Ok(Ok(_))) {
+        tracing::info!("a daemon does not read its certificate at once");
+    }
+}
+
+pub(crate) async fn fetch_metrics(channel: Channel, limit: Duration) -> Result<String, tonic::Status> {
+    let call = timeout(limit, AdminClient::new(channel).metrics(MetricsRequest {})).await;
+    let reply = call.map_err(|_| tonic::Status::deadline_exceeded("no answer"))??;
+    Ok(reply.into_inner().text)
+}

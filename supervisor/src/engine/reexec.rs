@@ -1,0 +1,172 @@
+//! Re-executes the supervisor (`wkctl reexec` and SIGUSR2). The new binary first does a trial run, and then replaces this program by exec.
+
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::process::ExitStatus;
+
+use tokio::io::AsyncReadExt;
+use tokio::process::{Child as Trial, Command};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+use wk_types::Exit;
+
+use super::{Engine, Msg};
+use crate::control::roles::Actor;
+use crate::engine::control_sockets::SocketKind;
+use crate::observe::events::EventCause;
+use crate::resource_limits::REEXEC_TRIAL_TIMEOUT;
+use crate::table::Refusal;
+use crate::takeover::reexec::{Handover, ReexecContext};
+
+/// Receives the reason if the reexec is refused. `None`: the reexec was requested by a signal.
+type RefusalSender = Option<oneshot::Sender<Refusal>>;
+
+/// Reexec of the supervisor.
+#[derive(Debug)]
+pub(super) struct ReexecState {
+    /// Pid of the running trial, and the caller to notify if the reexec is refused.
+    trial: Option<(u32, RefusalSender)>,
+    /// Sockets that are handed over to the new binary.
+    context: ReexecContext,
+}
+
+impl ReexecState {
+    pub(super) fn new(context: ReexecContext) -> Self {
+        Self { trial: None, context }
+    }
+
+    /// Pid of the trial.
+    pub(super) fn trial_pid(&self) -> Option<u32> {
+        self.trial.as_ref().map(|(pid, _)| *pid)
+    }
+}
+
+impl Engine {
+    /// Starts the reexec for an operator.
+    pub(crate) fn reexec_as(&mut self, actor: &Actor, refusal_tx: oneshot::Sender<Refusal>) {
+        self.record_event(Some(actor), "command", EventCause::Supervisor, None, "exchange of the supervisor's binary".into());
+        self.reexec(Some(refusal_tx));
+    }
+
+    /// Starts the reexec. The trial runs in parallel.
+    pub(super) fn reexec(&mut self, refusal_tx: RefusalSender) {
+        if self.pending_reexec.trial.is_some() {
+            return send_refusal(refusal_tx, Refusal::new(Exit::Temporary, "an exchange of the supervisor is under way"));
+        }
+        if self.table.is_busy() || self.first_start.is_some() {
+            return send_refusal(refusal_tx, Refusal::new(Exit::Temporary, "an operation is under way, try later"));
+        }
+        match self.begin_trial() {
+            Ok(trial) => {
+                self.pending_reexec.trial = Some((trial.id().unwrap_or(0), refusal_tx));
+                self.tasks.spawn(async move { Msg::TrialFinished(evaluate_trial(trial).await) });
+            }
+            Err(err) => send_refusal(refusal_tx, Refusal::new(Exit::RolledBack, format!("the new binary does not start: {err}"))),
+        }
+    }
+
+    /// Handles a cleaned runtime folder: writes the state file again, and keeps the new socket for the next supervisor.
+    pub(crate) fn on_socket_recreated(&mut self, kind: SocketKind, socket: std::os::fd::OwnedFd) {
+        self.console.print_line("warning: the runtime folder was cleaned; socket and record are made again");
+        match kind {
+            SocketKind::Control => self.pending_reexec.context.control = socket,
+            SocketKind::NodeTable => self.pending_reexec.context.node_table = socket,
+        }
+        self.state_files.force_registry_rewrite();
+        self.save_registry();
+        self.save_config();
+    }
+
+    fn begin_trial(&mut self) -> io::Result<Trial> {
+        let state = self.write_handover(|fd| Ok(fd.as_raw_fd()))?;
+        Command::from(self.pending_reexec.context.invocation.trial_command(state, &self.config.source)).kill_on_drop(true).spawn()
+    }
+
+    /// Handles the result of the trial: executes the new binary, or reports the refusal.
+    pub(super) fn on_trial_finished(&mut self, outcome: Result<(), Refusal>) {
+        let Some((_, refusal_tx)) = self.pending_reexec.trial.take() else { return };
+        let refusal = match outcome {
+            Err(refusal) => refusal,
+            Ok(()) if self.table.is_busy() => Refusal::new(Exit::Temporary, "an operation has begun meanwhile, try later"),
+            Ok(()) => {
+                self.console.print_line("exchanging the supervisor");
+                let error = self.exec();
+                Refusal::new(Exit::RolledBack, format!("exec failed: {error}; the old binary goes on"))
+            }
+        };
+        self.console.print_error(&refusal.message);
+        send_refusal(refusal_tx, refusal);
+    }
+
+    /// Executes the new binary. Returns only if that fails.
+    fn exec(&mut self) -> io::Error {
+        self.save_registry();
+        self.console.flush();
+        self.notifier.flush();
+        // Pass copies, because the original descriptors are closed on exec.
+        let mut copies = Vec::new();
+        let mut dup_fd = |fd: BorrowedFd<'_>| {
+            copies.push(rustix::io::dup(fd)?);
+            Ok(copies.last().map_or(-1, AsRawFd::as_raw_fd))
+        };
+        let state = self.write_handover(&mut dup_fd).and_then(|state| dup_fd(state.as_fd()));
+        state.map_or_else(|error| error, |state| self.pending_reexec.context.invocation.exec(state))
+    }
+
+    /// State for the new binary. `pass_fd` passes a descriptor on and returns its number.
+    fn write_handover(&self, mut pass_fd: impl FnMut(BorrowedFd<'_>) -> io::Result<i32>) -> io::Result<std::fs::File> {
+        let mut handover = Handover {
+            registry: self.state_files.registry_text()?,
+            pinned_values: crate::config_diff::pinned_values(&self.config.json),
+            config: self.config.json.clone(),
+            folder: self.config.env.working_dir().map(Into::into),
+            control: pass_fd(self.pending_reexec.context.control.as_fd())?,
+            node_table: pass_fd(self.pending_reexec.context.node_table.as_fd())?,
+            ..Handover::default()
+        };
+        for (lock, fd) in handover.locks.iter_mut().zip(self.state_files.locks()) {
+            *lock = pass_fd(fd)?;
+        }
+        for (key, listener) in self.ports.listeners().by_key() {
+            handover.listeners.insert(key.to_owned(), pass_fd(listener.as_fd())?);
+        }
+        for (name, pidfd) in self.children.pidfds() {
+            handover.children.insert(name.to_string(), pass_fd(pidfd)?);
+        }
+        handover.into_memfd()
+    }
+}
+
+fn send_refusal(refusal_tx: RefusalSender, refusal: Refusal) {
+    tracing::warn!(%refusal, "supervisor not exchanged");
+    if let Some(refusal_tx) = refusal_tx {
+        // An error means that the caller has left.
+        refusal_tx.send(refusal).unwrap_or_default();
+    }
+}
+
+/// Result of a trial.
+async fn evaluate_trial(trial: Trial) -> Result<(), Refusal> {
+    let text = match timeout(REEXEC_TRIAL_TIMEOUT, wait_for_trial(trial)).await {
+        Ok(Ok((status, _))) if status.success() => return Ok(()),
+        Ok(Ok((status, text))) if status.code() == Some(Exit::BadConfig.code().into()) => {
+            return Err(Refusal::new(Exit::BadConfig, format!("{text}; correct it and try again; the old supervisor goes on")));
+        }
+        Ok(Ok((status, text))) => format!("{status} {text}"),
+        Ok(Err(err)) => err.to_string(),
+        Err(_) => format!("no answer within {} s", REEXEC_TRIAL_TIMEOUT.as_secs()),
+    };
+    Err(Refusal::new(Exit::RolledBack, format!("the new binary was tried and refused: {text}; the old one goes on")))
+}
+
+/// Exit status of a trial, and its error text if it failed.
+async fn wait_for_trial(mut trial: Trial) -> io::Result<(ExitStatus, String)> {
+    let status = trial.wait().await?;
+    // Read only what is already in the pipe, and not to its end, because a process that the trial started may hold the pipe open.
+    let mut bytes = vec![0; 4096];
+    let count = match &mut trial.stderr {
+        Some(stderr) if !status.success() => stderr.read(&mut bytes).await?,
+        _ => 0,
+    };
+    Ok((status, String::from_utf8_lossy(bytes.get(..count).unwrap_or_default()).trim().to_owned()))
+}

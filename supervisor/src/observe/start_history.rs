@@ -1,0 +1,71 @@
+//! Stores the times of the last full starts, from which dry runs estimate the next one.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::files::replace_atomically;
+use crate::observe::timing::StartTiming;
+use crate::resource_limits::START_HISTORY_MAX;
+
+/// Recorded starts, and their file.
+#[derive(Debug)]
+pub struct StartHistory {
+    path: PathBuf,
+    /// Latest first.
+    timings: Arc<Vec<StartTiming>>,
+}
+
+impl StartHistory {
+    #[must_use]
+    pub fn open(path: PathBuf) -> Self {
+        Self { timings: load(&path).into(), path }
+    }
+
+    /// All starts, latest first.
+    #[must_use]
+    pub fn timings(&self) -> &Arc<Vec<StartTiming>> {
+        &self.timings
+    }
+
+    /// Adds a start and forgets the oldest one.
+    pub fn add(&mut self, start_timing: StartTiming) {
+        let timings: Vec<_> = std::iter::once(start_timing).chain(self.timings.iter().cloned()).take(START_HISTORY_MAX).collect();
+        if let Err(err) = save(&self.path, &timings) {
+            tracing::warn!(%err, "times of the start not kept");
+        }
+        self.timings = timings.into();
+    }
+}
+
+/// Recorded starts, latest first. Empty if the file is missing or has another format.
+pub fn load(path: &Path) -> Vec<StartTiming> {
+    let mut starts: Vec<StartTiming> = fs::read(path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
+    starts.truncate(START_HISTORY_MAX);
+    starts
+}
+
+/// Replaces the file.
+fn save(path: &Path, starts: &[StartTiming]) -> io::Result<()> {
+    replace_atomically(path, 0o644, &serde_json::to_vec(starts)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    #[test]
+    fn load_truncates_history_and_ignores_corrupt_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("starts.json");
+        assert!(load(&path).is_empty());
+        let starts: Vec<StartTiming> =
+            (0..9).map(|n| StartTiming { rows: Vec::new(), total: Duration::from_millis(n), overhead: None }).collect();
+        save(&path, &starts).unwrap();
+        assert_eq!(load(&path), starts[..START_HISTORY_MAX]);
+        fs::write(&path, "[{").unwrap();
+        assert!(load(&path).is_empty());
+    }
+}

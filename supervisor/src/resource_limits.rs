@@ -1,0 +1,146 @@
+//! All limits and timeouts of the supervisor.
+
+use std::time::Duration;
+
+pub use wk_ctl::limits::{CALL_TIMEOUT, CLOSE_DEADLINE, QUIESCE_DEADLINE, SLOTS_MAX};
+
+/// Backlog of the public listeners. It is large, so that clients can connect while the gateway does not accept yet.
+pub const LISTEN_BACKLOG: i32 = 16_384;
+/// Backlog of the sockets between the processes of a node.
+pub const LINK_BACKLOG: i32 = 4_096;
+/// Backlog of the supervisor's own sockets.
+pub const CONTROL_BACKLOG: i32 = 128;
+/// Longest delay between two attempts of the first start.
+pub const START_RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+/// Number of crashes within [`CRASH_LOOP_WINDOW`] that count as a crash loop.
+pub const CRASH_LOOP_COUNT: usize = 5;
+/// Window of [`CRASH_LOOP_COUNT`].
+pub const CRASH_LOOP_WINDOW: Duration = Duration::from_secs(60);
+/// Maximum number of restarts within [`RESTART_WINDOW`], for all instances together. The first restart of an instance does not count.
+pub const RESTARTS_PER_WINDOW_MAX: usize = 10;
+/// Window of [`RESTARTS_PER_WINDOW_MAX`].
+pub const RESTART_WINDOW: Duration = Duration::from_secs(10);
+/// After this many crashes before Ready, a start operation is rolled back.
+pub const START_ATTEMPTS: u32 = 3;
+/// After the first failure, a start waits at most this long for daemons that are still starting, so that it can report their failures too.
+pub const FAILURE_GRACE: Duration = Duration::from_secs(3);
+/// When the required daemons are ready, a start waits this long for optional daemons before it reports its result.
+pub const OPTIONAL_GRACE: Duration = Duration::from_secs(2);
+/// Time to write a core file between SIGABRT and SIGKILL.
+pub const ABORT_GRACE: Duration = Duration::from_secs(5);
+/// A process that still exists this long after SIGKILL is Stuck.
+pub const KILL_GRACE: Duration = Duration::from_secs(10);
+/// Deadline of every step after a second signal or `--fast`.
+pub const FAST_DEADLINE: Duration = Duration::from_secs(1);
+/// Deadline of a drain, from SIGTERM to exit.
+pub const TERM_DEADLINE: Duration = Duration::from_secs(10);
+/// Drain deadline of the cluster daemon, which flushes memory to disk.
+pub const TERM_DEADLINE_CLUSTER: Duration = Duration::from_secs(30);
+/// Drain deadline of the gateway, which waits for its clients. Source: config schema, `stopTimeout`.
+pub const TERM_DEADLINE_GATEWAY: Duration = Duration::from_secs(45);
+/// Time limit for a stop of the whole node. After it, each step gets only [`FAST_DEADLINE`]. Source: config schema,
+/// `supervisor.stopTimeout`.
+pub const STOP_TIMEOUT: Duration = Duration::from_secs(75);
+/// A lost health connection is retried for this long before it counts as a hang.
+pub const HEALTH_GRACE: Duration = Duration::from_secs(5);
+/// Delay before a lost health stream is opened again.
+pub const HEALTH_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Deadline for one daemon's metrics page.
+pub const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Log lines shown of a daemon that failed.
+pub const LOG_TAIL_LINES: usize = 20;
+/// Bytes read from the end of a log to find the last [`LOG_TAIL_LINES`] lines. Unit: bytes.
+pub const LOG_TAIL_BYTES: u64 = 64 << 10;
+/// Interval between two checks for logs over `supervisor.logBytes`. A log can exceed this size by what is written in between.
+pub const LOG_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum number of commands that wait for the engine. More are refused with `RESOURCE_EXHAUSTED`.
+pub const COMMANDS_MAX: usize = 64;
+/// Process events queued from the watching tasks to the engine. A task waits when the queue is full.
+pub const ENGINE_MESSAGES_MAX: usize = 1024;
+/// Maximum number of events of one operation queued for a slow reader. Then the reader is dropped, and the operation continues.
+pub const OP_EVENTS_MAX: usize = 1024;
+/// Maximum number of operations that wait for others. More are refused (exit code 75).
+pub const OPS_WAITING_MAX: usize = 16;
+/// Number of finished operations whose results are kept, for queries and for retries with the same idempotency key.
+pub const OPS_DONE_MAX: usize = 64;
+/// Past events of one operation that a later caller still receives.
+pub const OP_HISTORY_MAX: usize = 64;
+/// In a rolling restart, a new process must be Ready for this long before the next instance is replaced.
+pub const MIN_READY_TIME: Duration = Duration::from_secs(2);
+/// Number of past starts whose times are kept, to estimate the next one.
+pub const START_HISTORY_MAX: usize = 5;
+/// Events kept in memory.
+pub const EVENT_RING_CAPACITY: usize = 4096;
+/// Events queued from the engine to the control thread. More are dropped and counted.
+pub const EVENTS_QUEUE_MAX: usize = 1024;
+/// Maximum number of events by which a subscriber may lag. Beyond that, it is told how many it missed, and is disconnected.
+pub const EVENT_LAG_MAX: usize = 512;
+/// The event file is moved to `.1` above this size. Unit: bytes.
+pub const EVENT_FILE_BYTES_MAX: u64 = 16 << 20;
+/// Messages of one event or log stream queued for its reader. The stream waits when the queue is full.
+pub const STREAM_QUEUE_MAX: usize = 64;
+/// Interval between two reads of a followed log.
+pub const LOG_FOLLOW_INTERVAL: Duration = Duration::from_millis(150);
+/// Bytes read from a followed log at a time. Unit: bytes.
+pub const LOG_FOLLOW_BYTES: u64 = 256 << 10;
+/// Most lines that a caller can ask for from the end of a log.
+pub const LOG_LINES_MAX: usize = 10_000;
+/// Bytes read from the end of a log to find up to [`LOG_LINES_MAX`] lines. Unit: bytes.
+pub const LOG_READ_BYTES_MAX: u64 = 4 << 20;
+/// A watcher of the status gets a new snapshot at least this often, because CPU, memory and binaries change without an event.
+pub const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Longest time between the clone of a child and its exec. During it the child has copies of the supervisor's descriptors.
+pub const FORK_TO_EXEC_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum number of log files in one stream.
+pub const LOG_STREAM_FILES_MAX: usize = 256;
+/// Descriptor numbers below this are reserved for those passed to a child. The supervisor moves its own above them first.
+pub const RESERVED_LOW_FDS: i32 = 32;
+/// Soft limit of open files, which the supervisor sets for itself and its children.
+pub const NOFILE_SOFT_LIMIT: u64 = 1 << 20;
+/// Time from SIGTERM to SIGKILL for processes that a killed supervisor left.
+pub const LEFTOVER_DEADLINE: Duration = Duration::from_secs(5);
+/// Time from SIGTERM to SIGKILL for a cluster daemon that a killed supervisor left.
+pub const LEFTOVER_DEADLINE_CLUSTER: Duration = Duration::from_secs(15);
+
+const _: () = assert!(FAST_DEADLINE.as_millis() < TERM_DEADLINE.as_millis(), "fast shortens");
+const _: () = assert!(TERM_DEADLINE.as_millis() <= TERM_DEADLINE_CLUSTER.as_millis(), "the store gets the longest time");
+/// Longest wait until the processes that a dead daemon left in its control group have ended. The kernel needs 2 ms.
+pub const CGROUP_EMPTY_TIMEOUT: Duration = Duration::from_millis(500);
+/// After a takeover, the old node table stays published until the adopted processes answer health checks, but at most this long.
+pub const ADOPT_CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
+/// Longest wait for a process that a killed supervisor had just forked. It can only be identified after its exec.
+pub const SPAWN_INTENT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Longest wait for the exit status of a process that is not our child. Its parent has to reap it first.
+pub const EXIT_STATUS_TIMEOUT: Duration = Duration::from_millis(200);
+/// Timeout of the trial run of a new supervisor binary.
+pub const REEXEC_TRIAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for the reexec of a daemon: a trial of 5 s, 5 s for temporary obstacles, and the reexec itself.
+pub const REEXEC_TIMEOUT: Duration = Duration::from_secs(15);
+/// Descriptors kept in reserve for the moment when no others are free. Source: `docs/faults.md`, row 29.
+pub const SPARE_FDS: usize = 16;
+/// Descriptors that the supervisor needs for each instance: pidfd, two connections and their halves, and those of its spawn.
+pub const FDS_PER_INSTANCE: usize = 8;
+/// Interval between measurements of a process whose deadline is extended while it makes progress.
+pub const ACTIVITY_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+/// Units of activity (1 ms of CPU, 64 KiB of input or output) within [`ACTIVITY_SAMPLE_INTERVAL`] that count as progress. An idle daemon does one or two.
+pub const ACTIVITY_UNITS_MIN: u64 = 20;
+/// Progress older than this no longer counts.
+pub const ACTIVITY_WINDOW: Duration = Duration::from_millis(2500);
+/// Interval between two messages about a start that waits for other machines.
+pub const WAIT_REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// Longest time from spawn to ready for a daemon that makes progress.
+pub const START_TIMEOUT_MAX: Duration = Duration::from_secs(600);
+/// Longest time to ready for the first start after a restore, which may repair the whole data. A start that is killed earlier would have
+/// to begin again.
+pub const FIRST_START_TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
+/// A cluster daemon that is still flushing is killed after this time.
+pub const HARD_STOP_TIMEOUT: Duration = Duration::from_secs(300);
+/// Interval between two checks for missing sockets in the runtime folder. The check of the logs has the same period, so that an idle control
+/// thread wakes only once for both.
+pub const SOCKET_CHECK_INTERVAL: Duration = LOG_CHECK_INTERVAL;
+/// Longest restart delay that an operator can set when killing a process. For a longer delay, stop the instance.
+pub const RESTART_DELAY_MAX: Duration = Duration::from_secs(60);
+/// Delay after a failed accept. The usual cause is that no descriptors are free.
+pub const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(50);

@@ -1,0 +1,89 @@
+//! Tests the locations of files: relative folders in the configuration, and logs that are moved away while daemons write to them.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::Duration;
+
+use wk_proto::supervisor::v1::Snapshot;
+
+use crate::harness::{NodeBuilder, TestNode, WAIT_TIMEOUT, remove_folder};
+
+/// Data folder, hash of the configuration (which covers all folders), and pids.
+fn paths_and_pids(status: &Snapshot) -> (String, String, Vec<(String, u32)>) {
+    (status.data_dir.clone(), status.config_hash.clone(), status.instances.iter().map(|i| (i.name.clone(), i.pid)).collect())
+}
+
+#[tokio::test]
+async fn relative_folders_resolve_against_original_cwd() {
+    let builder = NodeBuilder::new("storage:\n  raftDir: raft");
+    let (file, dir) = (builder.path().join("wukongim.yaml"), builder.path().to_path_buf());
+    let text = fs::read_to_string(&file).unwrap().replace(&format!("rootDir: {}", dir.display()), "rootDir: ./root");
+    fs::write(&file, text).unwrap();
+    let mut node = builder.spawn_with(|mut command| {
+        command.current_dir(&dir);
+        command
+    });
+    let first = node.wait_for_status("ready", |s| s.overall == "ready").await;
+    assert_eq!(Path::new(&first.data_dir), dir.join("root/data"));
+    assert!(dir.join("root/logs/gateway@0.log").exists() && dir.join("raft").exists());
+    assert!(node.wkctl_ok(&["reload"]).await.contains("no key differs"));
+    // The next supervisor is started in another folder, as by a service manager.
+    node.kill_supervisor().await;
+    node.spawn_supervisor_in("/");
+    let second = node.wait_for_status("taken over", |s| s.overall == "ready" && s.supervisor_pid != first.supervisor_pid).await;
+    assert_eq!(paths_and_pids(&second), paths_and_pids(&first));
+    assert!(node.wkctl_ok(&["reload"]).await.contains("no key differs"));
+    node.wkctl_ok(&["reexec"]).await;
+    let third = node.wait_for_status("ready", |s| s.overall == "ready").await;
+    assert_eq!(paths_and_pids(&third), paths_and_pids(&first));
+    assert!(node.wkctl_ok(&["reload"]).await.contains("no key differs"));
+}
+
+/// Waits until the process writes to the file that is at the usual path of its log.
+async fn wait_for_log_reopened(node: &TestNode, log: &str, pid: u32) {
+    let inode = |path: &Path| fs::metadata(path).map(|m| (m.dev(), m.ino())).ok();
+    let (path, stderr_path) = (node.dir().join("logs").join(log), format!("/proc/{pid}/fd/2"));
+    let poll = async {
+        while inode(&path).is_none_or(|current| Some(current) != inode(Path::new(&stderr_path))) {
+            // Poll, because nothing signals a change of the file.
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    assert!(tokio::time::timeout(WAIT_TIMEOUT, poll).await.is_ok(), "{log} is not written to:\n{}", node.output());
+}
+
+#[tokio::test]
+async fn moved_or_deleted_logs_are_reopened() {
+    let mut node = TestNode::start().await;
+    let logs = node.dir().join("logs");
+    let mut status = node.status().await;
+    for scenario in ["removed", "renamed", "removed with the folder", "removed after the supervisor was killed"] {
+        let daemon_logs = status.instances.iter().map(|i| (format!("{}.log", i.name), i.pid));
+        let all_logs: Vec<(String, u32)> = daemon_logs.chain([("supervisor.log".to_owned(), status.supervisor_pid)]).collect();
+        for (log, _) in &all_logs {
+            match scenario {
+                "renamed" => fs::rename(logs.join(log), logs.join(format!("{log}.old"))).unwrap(),
+                _ => fs::remove_file(logs.join(log)).unwrap(),
+            }
+        }
+        if scenario == "removed with the folder" {
+            remove_folder(&logs);
+        }
+        for (log, pid) in &all_logs {
+            wait_for_log_reopened(&node, log, *pid).await;
+        }
+        node.wkctl_ok(&["restart", "api"]).await;
+        let poll = async {
+            while fs::metadata(logs.join("supervisor.log")).unwrap().len() == 0 {
+                // Poll, because nothing signals a change of the file.
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        assert!(tokio::time::timeout(WAIT_TIMEOUT, poll).await.is_ok(), "{scenario}: new lines are not in the old place");
+        if scenario == "removed with the folder" {
+            node.kill_and_respawn_supervisor().await;
+        }
+        status = node.wait_for_status("ready", |s| s.overall == "ready").await;
+    }
+}

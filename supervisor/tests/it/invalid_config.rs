@@ -1,0 +1,152 @@
+//! Tests of an invalid configuration while daemons are running. The daemons must never be left without a supervisor (catalogue rows 40, 52 and 71).
+
+use std::process::Stdio;
+
+use tokio::process::Command;
+use wk_proto::supervisor::v1::Snapshot;
+
+use crate::harness::{NodeBuilder, TestNode, edit_config};
+
+fn incarnations(status: &Snapshot) -> Vec<(String, u32, u64)> {
+    status.instances.iter().map(|i| (i.name.clone(), i.pid, i.generation)).collect()
+}
+
+async fn wait_ready(node: &TestNode) -> Snapshot {
+    node.wait_for_status("ready", |s| s.overall == "ready").await
+}
+
+/// Waits until the node is ready under a new supervisor.
+async fn wait_for_successor(node: &TestNode, before: &Snapshot) -> Snapshot {
+    node.wait_for_status("taken over", |s| s.overall == "ready" && s.supervisor_pid != before.supervisor_pid).await
+}
+
+#[tokio::test]
+async fn row_52_invalid_config_aborts_reexec() {
+    let node = NodeBuilder::new("connIdleTime: 90s").spawn();
+    let before = wait_ready(&node).await;
+    edit_config(&node, "90s", "ninety");
+    let output = node.wkctl(&["reexec"]).await;
+    let text = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(output.status.code() == Some(78) && text.contains("connIdleTime") && text.contains("the old supervisor goes on"), "{output:?}");
+    assert_eq!(incarnations(&wait_ready(&node).await), incarnations(&before));
+    node.wkctl_ok(&["restart", "worker.user"]).await;
+    // A changed node id only takes effect in a new supervisor process. After `wkctl reexec`, the supervisor still finds its daemons in
+    // their old folder.
+    let before = wait_ready(&node).await;
+    edit_config(&node, "connIdleTime: ninety", "cluster:\n  nodeId: 1002");
+    node.wkctl_ok(&["reexec"]).await;
+    let after = wait_ready(&node).await;
+    assert_eq!((incarnations(&after), after.waiting_keys), (incarnations(&before), vec!["cluster.nodeId".to_owned()]));
+}
+
+#[tokio::test]
+async fn row_40_successor_adopts_despite_invalid_config() {
+    let mut node = NodeBuilder::new("connIdleTime: 90s").spawn();
+    let first = wait_ready(&node).await;
+    edit_config(&node, "connIdleTime: 90s", "connIdleTime: [");
+    node.kill_and_respawn_supervisor().await;
+    let second = wait_for_successor(&node, &first).await;
+    assert_eq!(incarnations(&second), incarnations(&first), "{}", node.output());
+    node.wait_for_output("the previous configuration stays in use").await;
+    let refusal_count = node.output().lines().filter(|l| l.contains("configuration refused") && l.contains("wkctl reload")).count();
+    assert_eq!(refusal_count, 1, "{}", node.output());
+    assert!(first.config_refused.is_empty() && second.config_refused.contains("wkctl reload"), "{second:?}");
+    let status_text = String::from_utf8(node.wkctl(&["status"]).await.stdout).unwrap();
+    assert!(status_text.contains("configuration refused") && status_text.contains("correct it, then `wkctl reload`"), "{status_text}");
+    assert_eq!(node.wkctl(&["reload"]).await.status.code(), Some(78), "still bad");
+    assert_eq!(node.status().await.config_refused, second.config_refused);
+    edit_config(&node, "connIdleTime: [", "cluster:\n  nodeId: 1002");
+    let reload_output = node.wkctl_ok(&["reload"]).await;
+    assert!(reload_output.contains("with the next start of the supervisor: cluster.nodeId"), "{reload_output}");
+    assert_eq!(node.status().await.config_refused, "", "a good file was taken");
+    // A new supervisor keeps the old node id while daemons are running. With the new id it would start a second node beside them.
+    node.kill_and_respawn_supervisor().await;
+    let third = wait_for_successor(&node, &second).await;
+    assert_eq!((incarnations(&third), third.waiting_keys), (incarnations(&first), vec!["cluster.nodeId".to_owned()]));
+}
+
+#[tokio::test]
+async fn reap_works_despite_invalid_config() {
+    let mut node = NodeBuilder::new("connIdleTime: 90s").spawn();
+    wait_ready(&node).await;
+    edit_config(&node, "90s", "ninety");
+    node.kill_supervisor().await;
+    let mut command = Command::new(env!("CARGO_BIN_EXE_wksupervisor"));
+    command.arg("reap").arg("--config").arg(node.dir().join("wukongim.yaml")).arg("--runtime").arg(node.dir().join("r"));
+    let output = command.env("SERVICE_RESULT", "success").stdin(Stdio::null()).output().await.unwrap();
+    assert!(output.status.success() && String::from_utf8_lossy(&output.stdout).contains("cluster@0"), "{output:?}");
+    assert!(node.processes().is_empty(), "{:?}", node.processes());
+    // No daemon is running, so an invalid file is an error.
+    let output = crate::harness::supervisor_command(node.dir()).output().await.unwrap();
+    assert_eq!(output.status.code(), Some(78), "{output:?}");
+    assert!(!node.runtime().join("config").exists(), "it holds secrets");
+}
+
+/// Earlier releases accepted these values, so the node starts and ignores them. `check` and `reload` refuse them.
+#[tokio::test]
+async fn start_ignores_implausible_limits_but_reload_refuses() {
+    let low_fd_limit = "supervisor:\n  daemons:\n    gateway:\n      filesMax: 5";
+    let node = NodeBuilder::new(&format!("connIdleTime: 180\nretention:\n  totalBytes: 50\nworker:\n  push: 2\n{low_fd_limit}")).spawn();
+    wait_ready(&node).await;
+    node.wait_for_output(
+        "warning: retention.totalBytes = \"50\" is ignored: expected a size with its unit: write 50KB, 50MB, 50GB or 50TB",
+    )
+    .await;
+    let status_text = node.wkctl_ok(&["status"]).await;
+    let lists_refusals = |text: &str| {
+        let expected = [
+            "connIdleTime = \"180\" is refused: expected a time with its unit: write 180s or 180m",
+            "retention.totalBytes = \"50\" is refused",
+            "gateway.filesMax = \"5\" is refused: expected at least 64",
+        ];
+        expected.iter().all(|line| text.contains(line))
+    };
+    for key in ["connIdleTime = \"180\"", "retention.totalBytes = \"50\"", "gateway.filesMax = \"5\""] {
+        assert!(status_text.contains(&format!("{key} is ignored")), "{key}: {status_text}");
+    }
+    let reload = node.wkctl(&["reload"]).await;
+    let text = String::from_utf8_lossy(&reload.stderr).into_owned();
+    assert!(reload.status.code() == Some(78) && lists_refusals(&text), "{reload:?}");
+    let mut check = Command::new(env!("CARGO_BIN_EXE_wksupervisor"));
+    let check_output = check.arg("check").arg("--config").arg(node.dir().join("wukongim.yaml")).output().await.unwrap();
+    let text = String::from_utf8_lossy(&check_output.stdout).into_owned();
+    assert!(check_output.status.code() == Some(78) && lists_refusals(&text), "{text}");
+    for (invalid, valid) in
+        [("totalBytes: 50", "totalBytes: 50GB"), ("connIdleTime: 180", "connIdleTime: 180s"), ("filesMax: 5", "filesMax: 500")]
+    {
+        edit_config(&node, invalid, valid);
+    }
+    let text = node.wkctl_ok(&["reload", "--dry-run"]).await;
+    assert!(text.contains("warning: unknown key: worker.push") && text.contains("did you mean workers.push?"), "{text}");
+    node.wkctl_ok(&["reload"]).await;
+    assert!(node.status().await.left_out.is_empty());
+}
+
+#[tokio::test]
+async fn emptied_config_file_is_refused() {
+    let node = NodeBuilder::new("connIdleTime: 90s").spawn();
+    let before = wait_ready(&node).await;
+    let file = node.dir().join("wukongim.yaml");
+    for content in ["", " \n\n", "# WuKongIM\n", "---\n", "webhook:\n"] {
+        std::fs::write(&file, content).unwrap();
+        for args in [&["reload", "--dry-run"][..], &["reload", "--apply"], &["reexec"]] {
+            let output = node.wkctl(args).await;
+            let text = String::from_utf8_lossy(&output.stderr).into_owned();
+            assert!(output.status.code() == Some(78) && text.contains("has lost all of its keys"), "{content:?} {output:?}");
+        }
+    }
+    assert_eq!(node.status().await.config_hash, before.config_hash);
+}
+
+/// Not even root may open this many files.
+#[tokio::test]
+async fn files_max_above_hard_limit_is_refused_at_start() {
+    let builder = NodeBuilder::new("supervisor:\n  daemons:\n    gateway:\n      filesMax: 999999999999");
+    let started = crate::harness::supervisor_command(builder.path()).output().await.unwrap();
+    let mut check = Command::new(env!("CARGO_BIN_EXE_wksupervisor"));
+    let checked = check.arg("check").arg("--config").arg(builder.path().join("wukongim.yaml")).output().await.unwrap();
+    for output in [started, checked] {
+        let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        assert!(output.status.code() == Some(78) && text.contains("gateway.filesMax = 999999999999 is above the hard limit"), "{text}");
+    }
+}
